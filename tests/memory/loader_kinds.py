@@ -19,6 +19,7 @@ from torch.utils.data import (
     IterableDataset,
     get_worker_info,
 )
+from tqdm import tqdm
 
 SAMPLES = 14
 # The number of samples that a process and its workers have loaded.
@@ -202,6 +203,10 @@ def of(make, **options):
     return functools.partial(make, **options)
 
 
+def with_bar(make):
+    return lambda size: tqdm(make(size), disable=True)
+
+
 def prepared(make, **settings):
     def prepare(size):
         from accelerate import Accelerator, DataLoaderConfiguration
@@ -220,6 +225,7 @@ STATEFUL = {"use_stateful_dataloader": True}
 WITHOUT_WORKERS = {
     "map": Kind(shuffled),
     "map_with_set_epoch": Kind(distributed, sets_epoch="sampler"),
+    "map_with_bar": Kind(with_bar(shuffled)),
     "stream": Kind(streamed, **SLOW),
     "stateful": Kind(lambda size: Cursor(size // 2)),
     "stateful_dataset": Kind(of(streamed, data=Cursor), passes_dataset=True),
@@ -230,10 +236,12 @@ WITHOUT_WORKERS = {
 WITH_WORKERS = {
     "map_workers": Kind(of(shuffled, num_workers=3)),
     "map_persistent": Kind(of(shuffled, **PERSISTENT)),
+    "map_persistent_with_bar": Kind(with_bar(of(shuffled, **PERSISTENT))),
     "stream_workers": Kind(lambda size: streamed(size // 2, **WORKERS), **SLOW),
 }
 TORCHDATA = {
     "torchdata": Kind(of(shuffled, kind=torchdata)),
+    "torchdata_with_bar": Kind(with_bar(of(shuffled, kind=torchdata))),
     "torchdata_workers": Kind(of(shuffled, data=Numbers, kind=torchdata, **WORKERS)),
     "torchdata_random_workers": Kind(of(shuffled, kind=torchdata, **WORKERS), is_fast=False),
     "torchdata_persistent": Kind(of(shuffled, data=Numbers, kind=torchdata, **PERSISTENT)),
@@ -282,6 +290,7 @@ MOSAIC = {
 }
 ACCELERATE = {
     "accelerate": Kind(prepared(shuffled)),
+    "accelerate_with_bar": Kind(with_bar(prepared(shuffled, use_seedable_sampler=True))),
     "accelerate_seedable": Kind(prepared(shuffled, use_seedable_sampler=True)),
     "accelerate_persistent": Kind(prepared(of(shuffled, **PERSISTENT))),
     "accelerate_stateful": Kind(prepared(shuffled, **STATEFUL)),

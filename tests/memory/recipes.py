@@ -9,6 +9,7 @@ import collections
 import functools
 import importlib
 import json
+import logging
 import os
 import random
 import runpy
@@ -28,6 +29,7 @@ from tests.memory.loader_kinds import (
     SAMPLES,
     Cursor,
     Noisy,
+    Numbers,
     Stream,
     as_array,
     distributed,
@@ -188,6 +190,71 @@ def validates_in_our_loops(run):
         run.seen[-1] += [batch.sum().item() for _, batch in memory.enumerate(shuffled())]
 
 
+def logs_through_a_generator(run):
+    """The logger needs what the loop has counted, and its own count ends the epoch."""
+
+    def log_every(batches, meter):
+        for number, batch in enumerate(batches):
+            yield batch
+            logging.getLogger("script").info("the mean is %s", 1 / meter["count"])
+            if number == 5:
+                return
+
+    memory = run.loops()
+    loader = shuffled(generator=torch.Generator())
+    for epoch in memory.epochs(EPOCHS):
+        meter = {"count": 0}
+        for i, batch in memory.enumerate(log_every(loader, meter)):
+            run.train(batch, epoch, i)
+            meter["count"] += 1
+
+
+def counts_in_its_generator(run):
+    def limited(batches):
+        for batch in batches:
+            if counts["batches"] == 6:
+                return
+            counts["batches"] += 1
+            yield batch
+
+    memory = run.loops()
+    for epoch in memory.epochs(EPOCHS):
+        counts = {"batches": 0}
+        for i, batch in memory.enumerate(limited(shuffled())):
+            run.train(batch, epoch, i)
+
+
+def wrappers_change_their_batches(run):
+    def summed(batches):
+        total = 0
+        for batch in batches:
+            total = total + batch
+            yield total
+
+    def summed_in_place(batches):
+        total = 1
+        for batch in batches:
+            batch += total
+            total = batch.mean()
+            yield batch
+
+    memory = run.loops()
+    for epoch in memory.epochs(EPOCHS):
+        wrapper = summed_in_place if epoch else summed
+        for i, batch in memory.enumerate(wrapper(shuffled(data=Numbers))):
+            run.train(batch, epoch, i)
+
+
+def validates_with_persistent_workers(run):
+    first, second = (shuffled(data=Numbers, num_workers=1, persistent_workers=True) for _ in "12")
+    memory = run.loops()
+    for epoch in memory.epochs(EPOCHS):
+        for i in memory.steps(7):
+            run.train(torch.randn(4), epoch, i)
+        run.seen[-1] += [it.tolist() for it in first]
+        run.seen[-1] += [it.tolist() for _, it in memory.enumerate(second)]
+
+
 def accumulates_across_epochs(run):
     memory = run.loops()
     loader = shuffled()
@@ -326,6 +393,8 @@ RECIPES = {
         *(given_sampler, given_loader, only_enumerate, only_steps, only_epochs),
         *(code_before_the_inner_loop, validates_in_our_loops, accumulates_across_epochs),
         *(second_optimizer_accumulates, keeps_references_into_a_dict, has_master_weights, grows),
+        *(logs_through_a_generator, wrappers_change_their_batches),
+        *(counts_in_its_generator, validates_with_persistent_workers),
     )
 }
 WITH_LIBRARIES = {

@@ -56,6 +56,23 @@ def test_the_export_has_the_weights_at_the_break_and_the_next_job_resumes_before
     assert folders(directory) == ["step-10-break", "step-4", "step-8"]
 
 
+@pytest.mark.parametrize("ending", ["pass", pytest.param("if step == 4: break", marks=SOAK)])
+def test_an_export_can_name_a_module_that_was_found(job, everstep, tmp_path, ending):
+    source = f"""
+        t = Tiny(directory="resume")
+        ema = torch.optim.swa_utils.AveragedModel(t.model)
+        for step in t.memory.steps(5):
+            t.train()
+            ema.update_parameters(t.model)
+            {ending}
+    """
+    job(source).wait()
+    everstep("export", tmp_path / "resume", tmp_path / "ema.pt", "--objects", "ema")
+
+    assert torch.load(tmp_path / "ema.pt")["module.weight"].mean() == 3.0
+    assert "ema" not in es.MemoryCheckpointer.read(tmp_path / "resume")
+
+
 @pytest.mark.parametrize("limit", [7, 2])
 @SOAK
 def test_a_break_from_two_loops_is_stored_even_before_the_first_save(job, tmp_path, limit):

@@ -138,7 +138,61 @@ def test_a_stream_that_was_not_passed_keeps_its_later_epochs(job):
                 if i == 2 and once("kill"): die()
         t.finish()
     """
-    assert job(source, options="--max-restarts 1").wait().said("weight") == ["10.0"]
+    run = job(source, options="--max-restarts 1").wait()
+
+    assert run.said("weight") == ["10.0"]
+    assert run.log.count("will read all earlier batches") == 1
+
+
+@pytest.mark.soak
+def test_a_logger_that_lacks_its_meters_is_left_out_for_the_rest_of_the_epoch(job):
+    source = """
+        def logged(batches):
+            for batch in batches:
+                yield batch
+                print(1 / len(meter))
+        t = Tiny(ignore=["meter"])
+        meter = []
+        for i, x in t.memory.enumerate(logged(torch.utils.data.DataLoader(range(9)))):
+            t.train(float(x))
+            meter.append(i)
+            if i == 6 and once("kill"): die()
+        t.finish()
+    """
+    run = job(source, options="--max-restarts 1").wait()
+
+    assert run.said("weight") == ["36.0"]
+    assert "the loader's wrapper has raised ZeroDivisionError" in run.log
+
+
+@pytest.mark.extra
+def test_a_pipeline_engine_continues_in_its_own_data(job):
+    source = """
+        os.environ["DS_ACCELERATOR"] = "cpu"
+        import deepspeed, deepspeed.comm.torch
+        sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None
+        torch.multiprocessing.set_start_method("fork", force=True)
+        deepspeed.init_distributed("gloo")
+        def loss_of(output, sample):
+            say("sample", int(sample))
+            return output.sum()
+        net = deepspeed.PipelineModule([torch.nn.Linear(1, 1)], num_stages=1, loss_fn=loss_of)
+        engine, *_ = deepspeed.initialize(
+            model=net,
+            optimizer=torch.optim.SGD(net.parameters(), 0.1),
+            config={"train_batch_size": 2, "train_micro_batch_size_per_gpu": 1},
+            training_data=torch.utils.data.TensorDataset(torch.ones(5, 1), torch.arange(5)),
+        )
+        memory = es.MemoryCheckpointer({"engine": engine}, every_steps=1)
+        for step in memory.steps(6):
+            wait_for_save(memory)
+            if step == 4 and once("kill"): die()
+            engine.train_batch()
+    """
+    run = job(source, options="--max-restarts 1").wait()
+
+    assert run.said("sample") == list("012340123401")
+    assert "epoch again" not in run.log
 
 
 @pytest.mark.extra

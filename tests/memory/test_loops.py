@@ -31,6 +31,7 @@ def results_of(spawn, folder, kills, *names):
         assert result["bodies"] == result["expected"]["bodies"][first:], what
         assert first >= result["kills"][-1] - 5, what
     assert "differs" not in stderr_of(agent)
+    assert "has raised" not in stderr_of(agent)
     assert "memory.iter(" not in stderr_of(agent)
     return {result["name"]: result for result in results}
 
@@ -45,6 +46,9 @@ def test_two_kills_change_no_batch_no_random_number_and_no_weight(spawn, tmp_pat
         # These loaders load nothing that comes before the checkpoint.
         if per_batch := {"no_workers": 2, "only_enumerate": 1, "stateful": 1}.get(name):
             assert result["loads"] == per_batch * batches
+        # A logger gets the pass's first batch in place of all that come before the checkpoint.
+        if name == "logs_through_a_generator":
+            assert result["loads"] <= 2 * (batches + 1)
         # Each of the workers but one may load one batch again.
         if name == "workers":
             assert result["loads"] <= 2 * (batches + 2)

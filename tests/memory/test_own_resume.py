@@ -256,6 +256,34 @@ def test_a_kill_during_an_asynchronous_save_repeats_that_save(job, tmp_path):
     assert (tmp_path / "own/.metadata").exists()
 
 
+@pytest.mark.extra
+def test_a_kill_during_a_save_of_torch_checkpointing_repeats_that_save(job, tmp_path):
+    source = """
+        from torch_checkpointing.checkpoint_manager import CheckpointManager
+        from torch_checkpointing.config import AsyncCheckpointSaverConfig
+        from torch_checkpointing.staging import CheckpointStagerConfig
+        from torch_checkpointing.storage.filesystem import LocalFileSystemStorageConfig
+        def wait_for_restart(*_):
+            until(Path("once-kill-0").exists)
+        if __name__ == "__main__":
+            t = Tiny()
+            staging = CheckpointStagerConfig(use_pinned_memory=False, use_non_blocking_copy=False)
+            saves = CheckpointManager.Config(
+                save=AsyncCheckpointSaverConfig(staging_config=staging),
+                storage_config=LocalFileSystemStorageConfig(use_direct_io=False),
+                pre_finalize_callback=wait_for_restart,
+            ).build()
+            for step in t.memory.steps(12):
+                t.train() if step <= 4 else t.train_at_once()
+                if step == 4: pending = saves.save(f"own-{os.getpid()}", t.model.state_dict())
+                # Without the wait for that save, a later in-memory checkpoint would be complete now.
+                if step == 8: time.sleep(1)
+                if step == 10 and once("kill"): die()
+            saves.close()
+    """
+    assert job(source, options=RESTART).wait().steps == spans((1, 11), (5, 12))
+
+
 @SOAK
 def test_a_rank_that_dies_while_a_spare_fetches_from_it_costs_no_checkpoint(job, lighthouse):
     source = """

@@ -18,6 +18,10 @@ _CANNOT_LOAD = (
 )
 
 
+class HookFailed(ConfigError):
+    """A hook of the script has a bug. That says nothing about the checkpoint, which must stay."""
+
+
 @contextlib.contextmanager
 def failing_with_peers() -> Iterator[None]:
     """Raise an OSError within the block, such as a lost connection to a rank, as PeerLost."""

@@ -429,10 +429,10 @@ class PendingResume:
         )
         script.expect(resume, lambda: self._session.step)
 
-    def load(self, without: Collection[object] = ()) -> None:
+    def load(self, without: Collection[object] = (), *, has_all_variables: bool = False) -> None:
         """Load the objects, except for those in `without`, which the caller restores itself."""
         self._resumer.note_use()
-        self._loader.load(without, self._script)
+        self._loader.load(without, self._script, has_all_variables=has_all_variables)
 
     def complete(
         self,

@@ -64,7 +64,7 @@ class Module(pl.LightningModule):
         return [loader, DataLoader(rows[:7], 2, shuffle=True)] if get("two_loaders") else loader
 
     def val_dataloader(self):
-        return DataLoader(self.rows, 18)
+        return DataLoader(self.rows, 18, **self.attempt.get("validation", {}))
 
     def forward(self, batch):
         rows = torch.cat(batch) if isinstance(batch, list) else batch
@@ -203,6 +203,15 @@ class Hooked(pl.Callback):
 
     def on_load_checkpoint(self, trainer, module, checkpoint):
         self.average = list(checkpoint["average"].values())
+        epochs = checkpoint["loops"]["fit_loop"]["epoch_progress"]["current"]
+        assert epochs["completed"] == checkpoint["epoch"] == 1
+        assert checkpoint["optimizer_states"][0]["state"]
+        assert trainer.checkpoint_callback.state_key in checkpoint["callbacks"]
+
+
+class Buggy(pl.Callback):
+    def on_load_checkpoint(self, trainer, module, checkpoint):
+        self.value = checkpoint["missing"]
 
 
 class DeepSpeedOnCpus(pl.strategies.DeepSpeedStrategy):
@@ -224,6 +233,7 @@ CALLBACKS = {
     "saved_average": SavedAverage,
     "forgetful": Forgetful,
     "hooked": Hooked,
+    "buggy": Buggy,
     "finetuning": lambda: pl.callbacks.BackboneFinetuning(1),
     "accumulation": lambda: pl.callbacks.GradientAccumulationScheduler({0: 2, 1: 3, 2: 1}),
     "early_stopping": lambda: pl.callbacks.EarlyStopping("error", min_delta=5.0, patience=5),

@@ -44,6 +44,14 @@ def test_kills_change_nothing_with(jobs, name):
     jobs.assert_kills_change_nothing(KILLS, **VARIANTS[name])
 
 
+def test_the_evaluations_persistent_workers_draw_no_second_seed(jobs):
+    options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+    args = {f"dataloader_{name}": it for name, it in options.items()}
+    jobs.run(kills=[7], args=args)
+    jobs.run("plain", plain=True, args=args)
+    assert jobs.results()[0]["weights"] == jobs.results("plain")[0]["weights"]
+
+
 def test_the_loss_scale_continues_through_skipped_steps(jobs):
     jobs.assert_kills_change_nothing(KILLS, scaler=True)
     # Without an overflow, the scale would have doubled five times.

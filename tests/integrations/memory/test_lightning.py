@@ -16,6 +16,14 @@ VARIANTS = {
     "zero3": {"ranks": 2, "zero": 3, "trainer": {"precision": "bf16-true"}},
     "loss_scale": {"scaler": True},
     "workers": {"loader": {"num_workers": 2, "persistent_workers": True}},
+    "persistent_validation": {
+        "validation": {
+            "num_workers": 1,
+            "persistent_workers": True,
+            "multiprocessing_context": "fork",
+        },
+        "trainer": {"num_sanity_val_steps": 0},
+    },
     "stream": {"stream": True, "trainer": {"max_steps": 18, "max_epochs": -1}},
     "two_loaders": {"two_loaders": True},
     "stream_and_loader": {"two_loaders": True, "stream": True},
@@ -67,7 +75,21 @@ def test_a_larger_limit_extends_a_finished_training(jobs, steps):
     jobs.run(directory="resume", ranks=2, trainer={"max_steps": 12})
     jobs.run("plain", plain=True, ranks=2, trainer={"max_steps": 12})
     assert jobs.starts() == [0, steps]
-    assert jobs.results()[0]["weights"] == jobs.results("plain")[0]["weights"]
+    # What `on_train_epoch_end` adds to "given" is there once for each epoch.
+    for key in ("weights", "given"):
+        assert jobs.results()[0][key] == jobs.results("plain")[0][key]
+
+
+@pytest.mark.extra
+def test_a_training_that_has_ended_within_an_epoch_is_loaded_with_that_epochs_end(jobs):
+    plan = {"directory": "resume", "trainer": {"max_steps": 4, "enable_progress_bar": True}}
+    jobs.run(**plan)
+    first = jobs.results()[0]
+    jobs.run(adapter={"allow_finished": True}, **plan)
+    assert [jobs.results()[0][it] for it in ("weights", "given")] == [
+        first["weights"],
+        first["given"],
+    ]
 
 
 @pytest.mark.extra
@@ -84,6 +106,13 @@ def test_what_the_checkpoint_hooks_add_is_restored(jobs):
     log = jobs.run(kills=[8], callbacks=["hooked"])
     assert "Hooked" not in log
     jobs.assert_undisturbed(callbacks=["hooked"])
+
+
+@pytest.mark.extra
+def test_a_hook_that_raises_ends_the_job_instead_of_beginning_anew(jobs):
+    log = jobs.run(code=90, kills=[8], restarts=3, callbacks=["buggy"])
+    assert "a checkpoint hook of the script has raised KeyError('missing')" in log
+    assert jobs.starts() == [0]
 
 
 @pytest.mark.extra

@@ -41,7 +41,7 @@ SLOW = "will read all earlier batches of the epoch again"
 
 OF_LOADERS = {
     "give a stream a state": Remedy(
-        f"{SLOW}.* give the stream state_dict",
+        f"{SLOW}.* Give it state_dict\\(\\) and load_state_dict\\(\\), and pass it with the objects",
         """
           class Stream(IterableDataset):
               position = 0
@@ -63,7 +63,7 @@ OF_LOADERS = {
         """,
     ),
     "give a stream with workers a state": Remedy(
-        f"{SLOW}.*with workers, use torchdata's StatefulDataLoader",
+        f"{SLOW}.*, and use torchdata's StatefulDataLoader",
         """
         + from torchdata.stateful_dataloader import StatefulDataLoader as DataLoader
           class Stream(IterableDataset):
@@ -110,27 +110,16 @@ OF_LOADERS = {
         """,
         needs_library=True,
     ),
-    "accept the delay": Remedy(
-        f'{SLOW}.* To accept the delay, pass (seek="count")',
+    "put a logger around the loop": Remedy(
+        f"{SLOW}.* Put a logger or a progress bar around memory.enumerate",
         """
+          def logged(items):
+              for item in items:
+                  yield item
+                  print("next")
           memory = es.MemoryCheckpointer(objects, **OPTIONS)
-        - for _, x in memory.enumerate(map(batch_at, range(0, SAMPLES, BATCH))):
-        + for _, x in memory.enumerate(map(batch_at, range(0, SAMPLES, BATCH)), \\1):
-              train(model, optimizer, x)
-        """,
-    ),
-    "confirm the script's own position": Remedy(
-        f'{SLOW}.* at its own position after memory.restore\\(\\), pass (seek="none")',
-        """
-          def stream(start):
-              for first in range(start, SAMPLES, BATCH):
-                  position["samples"] = first + BATCH
-                  yield batch_at(first)
-          objects["position"] = position = {"samples": 0}
-          memory = es.MemoryCheckpointer(objects, **OPTIONS)
-          memory.restore()
-        - for _, x in memory.enumerate(stream(position["samples"])):
-        + for _, x in memory.enumerate(stream(position["samples"]), \\1):
+        - for _, x in memory.enumerate(logged(iter(make_loader()))):
+        + for _, x in logged(memory.enumerate(make_loader())):
               train(model, optimizer, x)
         """,
     ),
@@ -220,7 +209,7 @@ OF_LOADERS = {
         """,
     ),
     "repeat the loader itself": Remedy(
-        "Pass the DataLoader itself instead of a wrapper",
+        "Pass the DataLoader itself, as in memory.iter",
         """
           def forever(loader):
               while True:
@@ -265,36 +254,6 @@ OF_LOADERS = {
           for _, x in es.MemoryCheckpointer(objects, **OPTIONS).enumerate(loader):
               train(model, optimizer, x)
         """,
-    ),
-    "give persistent workers a generator": Remedy(
-        "has persistent workers.* pass (generator=torch.Generator\\(\\))",
-        """
-        - validation = make_loader(num_workers=1, persistent_workers=True)
-        + validation = make_loader(num_workers=1, persistent_workers=True, \\1)
-          memory = es.MemoryCheckpointer(objects, **OPTIONS)
-          for epoch in memory.epochs(3):
-              for _, x in memory.enumerate(make_loader(shuffle=True)):
-                  train(model, optimizer, x)
-              result.append(sum(loss_of(model, it).item() for it in validation))
-        """,
-        LATE_KILL,
-        changes_result=True,
-    ),
-    "end persistent workers": Remedy(
-        "has persistent workers.* Otherwise set (persistent_workers=False)",
-        """
-          def noisy(samples):
-              return torch.stack(samples) + torch.rand(())
-        - validation = make_loader(num_workers=1, collate_fn=noisy, persistent_workers=True)
-        + validation = make_loader(num_workers=1, collate_fn=noisy, \\1)
-          memory = es.MemoryCheckpointer(objects, **OPTIONS)
-          for epoch in memory.epochs(3):
-              for _, x in memory.enumerate(make_loader(shuffle=True)):
-                  train(model, optimizer, x)
-              result.append(sum(loss_of(model, it).item() for it in validation))
-        """,
-        LATE_KILL,
-        changes_result=True,
     ),
     "let Everstep make the iterator": Remedy(
         "To keep its position, create it with memory.iter\\(loader\\)",
@@ -366,6 +325,25 @@ OF_LOADERS = {
           for step in memory.steps(STEPS):
         -     train(model, optimizer, next(batches)[1])
         +     train(model, optimizer, next(batches))
+        """,
+    ),
+    "put a prefetcher inside": Remedy(
+        "another thread reads .* Put the prefetcher inside memory.iter",
+        """
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - batches = prefetched_by_thread(memory.iter(make_loader()))
+        + batches = memory.iter(prefetched_by_thread(make_loader()))
+          for step in memory.steps(STEPS):
+              train(model, optimizer, next(batches))
+        """,
+    ),
+    "put a prefetcher inside the loop": Remedy(
+        "another thread runs .* Put the prefetcher inside memory.enumerate",
+        """
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - for _, x in prefetched_by_thread(memory.enumerate(make_loader())):
+        + for _, x in memory.enumerate(prefetched_by_thread(make_loader())):
+              train(model, optimizer, x)
         """,
     ),
     "pass an object with next_batch()": Remedy(

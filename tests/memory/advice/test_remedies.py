@@ -7,7 +7,10 @@ import pytest
 from tests.memory.advice.jobs import Training
 from tests.memory.advice.remedies import REMEDIES
 
-SAMPLE = ("sum a passed meter", "let a line run after a resume", "give a stream a state")
+SAMPLE = (
+    *("sum a passed meter", "let a line run after a resume"),
+    *("give a stream a state", "put a prefetcher inside"),
+)
 
 
 def marks_of(name):

@@ -39,6 +39,22 @@ def test_the_training_ends_with_the_undisturbed_weights(training, options, sizes
     jobs.assert_undisturbed()
 
 
+@pytest.mark.parametrize(
+    "layouts",
+    [
+        pytest.param([("ddp", 1), ("tp", 2), ("fsdp2", 2)], id="plain-tp-fsdp2"),
+        pytest.param([("fsdp2", 2), ("ddp", 1), ("fsdp2", 2)], id="fsdp2-plain", marks=soak),
+        pytest.param([("ddp", 2), ("tp", 2), ("ddp", 1)], id="ddp-tp-plain", marks=soak),
+    ],
+)
+def test_any_other_layout_is_resharded_also_on_the_same_ranks(training, layouts):
+    # Square matrices do not show by their shapes how they are to be sharded.
+    jobs = training(widths=(48, 48, 48, 6))
+    for (kind, ranks), ending in zip(layouts, ({"stop": 4}, {"stop": 7}, {}), strict=True):
+        jobs.run(ranks, kind=kind, **ending)
+    jobs.assert_undisturbed()
+
+
 @soak
 def test_a_finished_training_is_extended_on_other_ranks(training):
     jobs = training(kind="fsdp2").run(2, epochs=1).run(3)

@@ -43,8 +43,8 @@ def checkpoints(args: Namespace) -> int:
         "--objects",
         kind=spelling.ITEMS,
         metavar="NAMES",
-        help="The objects to export, such as `ema` or `model,optimizer`. Several are stored under "
-        "their names. Default: the model.",
+        help="The passed objects or found modules to export, such as `ema` or `model,optimizer`. "
+        "Several are stored under their names. Default: the model.",
     ),
     option(
         "--step",

@@ -14,10 +14,11 @@ from everstep.core.memory.messages import LogOnce
 from everstep.integrations.lightning.memory_schedule import Schedule, SchedulePace
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.memory.accumulation import StepSize
-from everstep.integrations.memory.loader import Pass, untracked
+from everstep.integrations.memory.loader import Pass
 from everstep.integrations.memory.steps import PREFIX, TrainerSteps
 from everstep.memory.loaders.batching import batching_of
 from everstep.memory.loaders.reader_bookmark import OrderKind
+from everstep.memory.loaders.tracked_loader import untracked
 from everstep.memory.options import Rule
 from everstep.memory.resuming.schedule_resume import BatchAdaptation
 

@@ -13,11 +13,13 @@ Nothing here knows the script's loops, so the trainers' adapters use it too. Rea
     torchdata_reader.py  a StatefulDataLoader whose state is only a count
     worker_stream_reader.py  a DataLoader whose workers read a shuffled Hugging Face stream
     prepared_reader.py   a loader from `accelerator.prepare()`
+    wrapper_reader.py    a loader within a logger's generator or a progress bar
     position_tracker.py  gives a reader's position when the save comes after the read
     iterators.py         the iterators of `memory.iter()`
     read_changes.py      what a read changes in the script's objects, such as a stream's position
     read_ahead.py        notices such a position that is ahead of the loop
     next_pass.py         what the last epoch leaves for a later job that adds epochs
+    worker_seeds.py      the seed that a validation loader's persistent workers draw once
     splits.py            the indices of the script's Subsets
 
 These serve them:
@@ -31,6 +33,7 @@ These serve them:
     range_reader.py      the reader for `memory.steps()`
     parts.py             the generators and epoch counters of a loader's sampler and dataset
     loader_copy.py       a DataLoader whose workers report their generators
+    tracked_loader.py    the proxy through which a trainer or a wrapper reads
     watcher.py           tells a reader which batches are skipped
     worker_deaths.py     finds the batch that has crashed a worker
     libraries.py         recognizes the loaders and datasets of other libraries

@@ -67,7 +67,7 @@ def at_same_sample(bookmark: ReaderBookmark, loader: Any, new: Batching) -> Read
 
 def describe_change(old: Batching | None, new: Batching, context: Context) -> str:
     if context.is_resized or old is None:
-        return "the number of ranks has changed"
+        return "the number or the layout of the ranks has changed"
     return f"the batch size was {old.batch_size:,}, and is {new.batch_size:,}"
 
 

@@ -18,7 +18,9 @@ from everstep.memory.loaders.prepared_reader import PreparedReader
 from everstep.memory.loaders.reader import LoaderReader
 from everstep.memory.loaders.stateful_reader import MosaicReader, StatefulReader
 from everstep.memory.loaders.torchdata_reader import TorchdataReader, only_counts
+from everstep.memory.loaders.worker_seeds import WorkerSeeds
 from everstep.memory.loaders.worker_stream_reader import ReportingLoader, WorkerStreamReader
+from everstep.memory.loaders.wrapper_reader import WrapperReader, held_by
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.signatures import signature_of
 from everstep.state.datasets_nodes import is_hugging_face_stream, stream_of
@@ -37,6 +39,7 @@ class Readers:
         self._reporting: weakref.WeakKeyDictionary[Any, ReportingLoader] = (
             weakref.WeakKeyDictionary()
         )
+        self.seeds = WorkerSeeds(self._persistent)
 
     def reader_of(self, loader: Any, seek: Seek | str = Seek.AUTO) -> LoaderReader:
         """Return a reader for one pass. Raises ConfigError for an unknown `seek`."""
@@ -54,6 +57,13 @@ class Readers:
         # With `seek="none"` the script positions the loader itself, so no state is loaded.
         if mode is Seek.NONE:
             return LoaderReader(loader, context, mode)
+        if (held := held_by(loader)) is not None:
+            inner = self.reader_of(held.loader, mode)
+            # A loader whose state is among the objects is positioned by their load.
+            if {*map(id, inner.sources)}.isdisjoint(map(id, context.objects.by_name.values())):
+                wrapper = WrapperReader(loader, context, inner, self.reader_of)
+                held.replace(wrapper.proxy)
+                return wrapper
         if mode is not Seek.COUNT:
             follow_buffers(loader)
             if are_buffers_followed(stream_of(loader)) and _has_plain_workers(loader):

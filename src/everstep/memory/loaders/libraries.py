@@ -6,6 +6,9 @@ They need special handling to continue in mid-epoch after a resume from an in-me
 import sys
 from typing import Any
 
+from everstep.torch_private.loaders import LoaderIterator, progress_of
+
+_DEEPSPEED_LOADERS = "deepspeed.runtime.dataloader"
 _TORCHDATA_SAMPLERS = "torchdata.stateful_dataloader.sampler"
 
 
@@ -48,6 +51,32 @@ def is_mosaic_dataset(dataset: object) -> bool:
 def is_mosaic_loader(loader: Any) -> bool:
     is_loader = _is_a(loader, "streaming.base.dataloader", "StreamingDataLoader")
     return is_loader and is_mosaic_dataset(loader.dataset)
+
+
+def is_progress_bar(loader: object) -> bool:
+    return _is_a(loader, "tqdm.std", "tqdm")
+
+
+def take_repeated_loader(batches: Any) -> Any:
+    """Return the DataLoader within DeepSpeed's RepeatingLoader if that is unread, or else None.
+
+    The RepeatingLoader cannot be read afterwards, since its workers are let go.
+    """
+    if not _is_exactly(batches, _DEEPSPEED_LOADERS, "RepeatingLoader"):
+        return None
+    loader = batches.loader
+    if _is_exactly(loader, _DEEPSPEED_LOADERS, "DeepSpeedDataLoader"):
+        # It reads its DataLoader through the generator `data`.
+        if loader.curriculum_learning_enabled or loader.data.gi_suspended:
+            return None
+        loader.data = None
+        loader = loader.dataloader
+    elif (
+        not isinstance(batches.data_iter, LoaderIterator) or progress_of(batches.data_iter).batches
+    ):
+        return None
+    batches.data_iter = None
+    return loader
 
 
 def _is_exactly(value: object, module: str, name: str) -> bool:

@@ -27,6 +27,7 @@ class NextPass(msgspec.Struct, frozen=True, kw_only=True):
 
     def apply(self, reader: LoaderReader, *, is_resized: bool = False) -> None:
         """Give the leftovers to the reader's loader. Call this before the reader is opened."""
+        reader = reader.unwrapped
         # A generator with another state was seeded by the script for this epoch.
         generators = {
             name: state
@@ -47,6 +48,7 @@ class TrainingLoader:
 
     def note_pass(self, loop: int, reader: LoaderReader, *, is_last: bool) -> None:
         """Note that inner loop `loop` trains on this reader. `is_last` marks the last epoch."""
+        reader = reader.unwrapped
         is_replaced = self._previous is not None and self._previous() is not reader.loader
         if self._previous is None or is_replaced:
             self._initial_generators = reader.parts.initial_generators

@@ -1,5 +1,7 @@
 """Resumes a checkpoint on another number of ranks than have saved it, which is a *resize*.
 
+So is a resume on the same ranks whose modules are sharded in another way.
+
 The ranks that have saved it are the *former* ranks. Each one's part has a *home*: the new rank
 whose node fetches, verifies and replicates it (core/memory/parts.py). The former ranks that are at
 home on a rank are its *predecessors*. A rank's *origin* is its first predecessor, or the nearest

@@ -6,7 +6,8 @@ GPU may have no room for a second copy.
 
 import collections
 import functools
-from collections.abc import Mapping, Sequence
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -26,6 +27,11 @@ from everstep.state.contents.wrappers import unwrapped_name
 from everstep.state.manifest import DTYPES, Tagged, TensorNode
 
 _Layout = tuple[tags.Mesh, tuple[tags.MeshPlacement, ...]]
+# A plain tensor is treated as a DTensor with this layout.
+_WHOLE: _Layout = (
+    tags.Mesh(shape=(1,), names=None, ranks=0, coordinate=(0,)),
+    (tags.MeshPlacement("replicate"),),
+)
 
 
 class Resharding:
@@ -34,6 +40,7 @@ class Resharding:
     def __init__(
         self,
         former: FormerRanks,
+        origin: int,
         survey: Survey,
         rank: int,
         current: Mapping[str, object],
@@ -41,31 +48,34 @@ class Resharding:
     ) -> None:
         """`current` is the script's encoded state. `devices` has one for each region of the origin."""
         self._former = former
+        self._origin = origin
         self._survey = survey
         self._rank = rank
         self._current = dict(trees.walk(current))
         self._unwrapped = {
-            _unwrapped(path): it for path, it in self._current.items() if trees.is_shard(it)
+            _unwrapped(path): it
+            for path, it in self._current.items()
+            if trees.is_shard(it) or isinstance(it, torch.Tensor)
         }
         self._devices = devices
-        # For each former layout, these are the script's layouts of such tensors, with their shapes.
-        self._layouts: dict[_Layout, set[tuple[tags.Shape, _Layout]]] = collections.defaultdict(set)
         self._plan = functools.cache(plan)
+        self._saved = former[origin].outline
+        self._targets = self._find_targets()
+
+    @property
+    def unread(self) -> set[str]:
+        """The paths of the origin's TensorNodes that only `apply` may read."""
+        saved = (self._saved[path] for path in self._targets)
+        plain = {it.path for it in saved if type(it) is TensorNode}
+        return self._former[self._origin].sharded | plain
 
     def apply(self, state: dict[str, Any]) -> dict[str, Any]:
-        """`state` has a TensorNode in place of each sharded tensor."""
-        for path, saved in trees.walk(state):
-            if type(old := tags.tag_of(saved)) is tags.DTensorTag:
-                new = tags.tag_of(self._own_shard(path))
-                if type(new) is tags.DTensorTag:
-                    self._layouts[old.mesh, old.placements].add(
-                        (old.shape, (new.mesh, new.placements))
-                    )
+        """`state` has a TensorNode in place of each `unread` tensor."""
         return {name: self._value(it, (name,)) for name, it in state.items()}
 
     def _value(self, value: Any, path: trees.Path) -> Any:
         tag = tags.tag_of(value)
-        if type(tag) is tags.DTensorTag:
+        if type(tag) is tags.DTensorTag or (type(value) is TensorNode and path in self._targets):
             return self._dtensor(value, path)
         if type(tag) is tags.FlatShardTag:
             return self._zero3_parameter(value, path)
@@ -76,46 +86,74 @@ class Resharding:
         return trees.map_members(value, path, self._value)
 
     def _own_shard(self, path: trees.Path) -> Any:
-        """Return the script's value at this path, or its shard under other wrappers, or None."""
+        """Return the script's value at this path, or its tensor under other wrappers, or None."""
         if path in self._current:
             return self._current[path]
         return self._unwrapped.get(_unwrapped(path))
 
     # ---- DTensors
 
-    def _dtensor(self, saved: Tagged, path: trees.Path) -> Tagged:
-        old = saved.tag
-        own = self._own_shard(path)
-        mesh, placements = self._layout_for(old, tags.tag_of(own), path)
+    def _find_targets(self) -> dict[trees.Path, _Layout]:
+        """Return the script's layout for each tensor that is a DTensor on either side."""
+        parameters = dict(self._parameters_of_states())
+        targets = {}
+        # For each former layout, these are the layouts that such tensors have in the script.
+        alike = collections.defaultdict(set)
+        unmatched = {}
+        for path, saved in self._saved.items():
+            if (old := _as_dtensor(saved)) is None:
+                continue
+            # An optimizer has no state yet, so that follows its parameter.
+            models = (self._own_shard(path), parameters.get(trees.name_of(path[:-1])))
+            own = next(
+                (it for it in map(_as_dtensor, models) if it and it.shape == old.shape), None
+            )
+            if own is None:
+                unmatched[path] = _layout_of(old)
+            elif (_layout_of(old), _layout_of(own)) != (_WHOLE, _WHOLE):
+                targets[path] = _layout_of(own)
+                alike[_layout_of(old)].add(_layout_of(own))
+        for path, layout in unmatched.items():
+            if layout != _WHOLE and len(alike[layout]) == 1:
+                (targets[path],) = alike[layout]
+        return targets
+
+    def _parameters_of_states(self) -> Iterator[tuple[str, Any]]:
+        """Yield the name of each parameter's saved state in an optimizer, and the script's parameter."""
+        for path, saved in self._saved.items():
+            if type(tag := tags.tag_of(saved)) is tags.OptimizerTag:
+                name = trees.name_of(path)
+                for index, it in enumerate(itertools.chain(*tag.groups)):
+                    own = f"{it.module}.{it.name}" if it.name else f"{name}.parameters.{index}"
+                    parameter = self._unwrapped.get(unwrapped_name(own))
+                    yield f"{name}.state_dict.state.{index}", parameter
+
+    def _dtensor(self, saved: Tagged | TensorNode, path: trees.Path) -> Tagged | torch.Tensor:
+        old = _as_dtensor(saved)
+        assert old is not None
+        if path not in self._targets:
+            raise StateMismatch(f"no tensor of the script shows how to shard {trees.name_of(path)}")
+        mesh, placements = self._targets[path]
         new = msgspec.structs.replace(old, mesh=mesh, placements=placements)
         shape = tuple(map(length_of, place_of(new)))
-        dtype = DTYPES[saved.content.dtype]
-        local = getattr(own, "content", None)
+        dtype = DTYPES[_local(saved).dtype]
+        local = _local(self._own_shard(path))
         if type(local) is not torch.Tensor or (local.shape, local.dtype) != (shape, dtype):
-            local = torch.empty(shape, dtype=dtype, device=self._devices[saved.content.region])
+            local = torch.empty(shape, dtype=dtype, device=self._devices[_local(saved).region])
 
         missing = local.numel()
         for block in self._plan(old, new):
-            rank = self._survey.rank_at(old.mesh, block.coordinate)
-            node = self._former[rank].outline[path].content
+            rank = self._origin
+            if type(saved) is Tagged:
+                rank = self._survey.rank_at(old.mesh, block.coordinate)
+            node = _local(self._former[rank].outline[path])
             if node.shape != tuple(map(length_of, place_of(old, block.coordinate))):
                 raise StateMismatch(f"{trees.name_of(path)} is not sharded as its placements say")
             target = local.detach()[block.in_new]
             self._former.read_into(target, rank, node, block.in_former)
             missing -= target.numel()
         assert not missing, f"{missing} elements of {path} were not read"
-        return Tagged(new, local)
-
-    def _layout_for(self, old: tags.DTensorTag, own: object, path: trees.Path) -> _Layout:
-        """An optimizer has no state yet, so that follows the parameters that were sharded alike."""
-        if type(own) is tags.DTensorTag:
-            return own.mesh, own.placements
-        alike = self._layouts[old.mesh, old.placements]
-        layouts = {layout for shape, layout in alike if shape == old.shape}
-        layouts = layouts or {layout for _, layout in alike}
-        if len(layouts) != 1:
-            raise StateMismatch(f"no tensor of the script shows how to shard {trees.name_of(path)}")
-        return layouts.pop()
+        return local if (mesh, placements) == _WHOLE else Tagged(new, local)
 
     # ---- ZeroRedundancyOptimizer
 
@@ -195,6 +233,36 @@ class Resharding:
             span = slice(elements.start + shift, elements.stop + shift)
             self._former.read_into(target, rank, node, [span])
         return Tagged(own.tag, own.content)
+
+
+def has_other_layout(saved: Any, own: Any) -> bool:
+    """Return whether a module's two states divide any of their common tensors differently."""
+
+    def layouts_in(state: Any) -> dict[str, _Layout]:
+        described = ((path, _as_dtensor(it)) for path, it in trees.walk(state, ("",)))
+        return {_unwrapped(path): _layout_of(it) for path, it in described if it is not None}
+
+    former = layouts_in(saved)
+    return any(former.get(name, it) != it for name, it in layouts_in(own).items())
+
+
+def _as_dtensor(value: Any) -> tags.DTensorTag | None:
+    """Return a DTensor's tag, such a tag for a plain tensor, or None for any other value."""
+    if type(tag := tags.tag_of(value)) is tags.DTensorTag:
+        return tag
+    if type(value) is TensorNode:
+        return tags.DTensorTag(*_WHOLE, value.shape, value.strides)
+    if isinstance(value, torch.Tensor):
+        return tags.DTensorTag(*_WHOLE, tuple(value.shape), value.stride())
+    return None
+
+
+def _layout_of(tag: tags.DTensorTag) -> _Layout:
+    return tag.mesh, tag.placements
+
+
+def _local(value: Any) -> Any:
+    return value.content if type(value) is Tagged else value
 
 
 def _unwrapped(path: trees.Path) -> str:

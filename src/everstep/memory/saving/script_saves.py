@@ -25,6 +25,8 @@ _SAVING_FUNCTIONS = {
     ("torch.distributed.checkpoint._async_process_executor", "_execute_save_impl"),
     ("torch.distributed.checkpoint.state_dict_saver", "save"),
     ("torch.serialization", "save"),
+    # torchtitan uses this library.
+    ("torch_checkpointing.checkpoint_process", "_write"),
 }
 _SLOW = (
     "no in-memory checkpoint is committed while the script's asynchronous save is pending, which "
