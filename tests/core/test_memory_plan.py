@@ -19,6 +19,7 @@ RESTART = {
     "applies_edits": False,
     "are_edits_meant": False,
     "may_have_other_schedule": False,
+    "warns_of_edits": True,
     "refuses_changed_tensors": False,
     "refuses_incomplete": True,
     "refuses_other_split": True,
@@ -26,6 +27,7 @@ RESTART = {
     "refuses_no_step": False,
     "refuses_other_step": True,
     "refuses_lower_counter": True,
+    "keeps_refusal": True,
     "is_step_repeated": True,
 }
 NEXT_JOB = {"is_stored": True, "is_other_job": True}
@@ -37,7 +39,8 @@ OF_NEXT_JOB = {
 }
 EDITED = {"source": Source.EDITED, "has_other_command": True}
 ACCEPTS_STEP = {"refuses_other_step": False, "refuses_lower_counter": False}
-OF_EDITED = {**ACCEPTS_STEP, "may_have_other_schedule": True, "refuses_incomplete": False}
+OF_OTHER_COMMAND = {"may_have_other_schedule": True, "warns_of_edits": False}
+OF_EDITED = {**ACCEPTS_STEP, **OF_OTHER_COMMAND, "refuses_incomplete": False}
 
 # Each row has the facts, and how the plan then differs from that of a restart.
 TABLE = {
@@ -45,19 +48,22 @@ TABLE = {
     "a restart after a stop": ({"is_last_save": True}, {"is_step_repeated": False}),
     "a restart from the directory": ({"is_stored": True, "has_got_further": True}, {}),
     "a restart of an edited file": (EDITED, OF_EDITED),
-    "a restart under a trainer": ({"source": Source.UNKNOWN}, {"refuses_lower_counter": False}),
+    "a restart under a trainer": (
+        {"source": Source.UNKNOWN},
+        {"refuses_lower_counter": False, "warns_of_edits": False},
+    ),
     "a resize": (
         {"has_other_ranks": True, "has_other_command": True},
-        {"applies_edits": True, "may_have_other_schedule": True},
+        OF_OTHER_COMMAND | {"applies_edits": True},
     ),
     "the next job": (NEXT_JOB, OF_NEXT_JOB),
     "the next job with another value of an option": (
         NEXT_JOB | {"has_other_command": True},
-        OF_NEXT_JOB | {"may_have_other_schedule": True},
+        OF_NEXT_JOB | OF_OTHER_COMMAND,
     ),
     "the next job with another option": (
         NEXT_JOB | {"has_other_command": True, "has_other_options": True},
-        OF_NEXT_JOB | {"may_have_other_schedule": True, "refuses_changed_tensors": True},
+        OF_NEXT_JOB | OF_OTHER_COMMAND | {"refuses_changed_tensors": True},
     ),
     "the next job with edited source": (
         NEXT_JOB | EDITED,
@@ -70,7 +76,7 @@ TABLE = {
     "a complete stage of an edited file": (EDITED | {"is_stage_complete": True}, OF_EDITED),
     "a rollback": (
         NEXT_JOB | {"is_rolled_back": True},
-        OF_NEXT_JOB | ACCEPTS_STEP | {"refuses_other_split": False},
+        OF_NEXT_JOB | ACCEPTS_STEP | {"refuses_other_split": False, "keeps_refusal": False},
     ),
     "a restart after a rollback": ({"is_rolled_back": True}, {"refuses_other_split": False}),
     "restore()": (

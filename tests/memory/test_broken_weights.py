@@ -115,6 +115,7 @@ def test_found_modules_the_optimizers_state_and_weights_that_begin_broken_are_ch
         import copy
         def trial(name, model):
             optimizer = torch.optim.Adam(model.parameters())
+            model.register_buffer("lowest", torch.tensor(torch.inf))
             average = copy.deepcopy(model[0]).requires_grad_(False)
             ignore = ["average"] if name == "ignored" else []
             objects = {"model": model, "optimizer": optimizer}
@@ -126,7 +127,8 @@ def test_found_modules_the_optimizers_state_and_weights_that_begin_broken_are_ch
                 average.bias.lerp_(model[0].bias.data, 0.1)
                 if step == 3 and name in ("average", "ignored"):
                     average.bias.fill_(torch.nan)
-                if step == 3 and name in ("moment", "overflow"):
+                model.lowest.fill_(torch.inf if step == 3 else 0.0)
+                if (step, name) in ((3, "moment"), (3, "overflow"), (0, "first_overflow")):
                     value = torch.nan if name == "moment" else torch.inf
                     optimizer.state[model[0].bias]["exp_avg_sq"].fill_(value)
                 if step == 3 and name == "statistics":
@@ -143,17 +145,27 @@ def test_found_modules_the_optimizers_state_and_weights_that_begin_broken_are_ch
             except es.Diverged as error:
                 say("raised", name, str(error).split()[3])
     """
-    broken = ["average", "moment", "loaded", "statistics", "next_stage"]
-    run = job(source, "ignored", "overflow", "unused", *broken).wait()
+    broken = [
+        "average",
+        "moment",
+        "overflow",
+        "first_overflow",
+        "loaded",
+        "statistics",
+        "next_stage",
+    ]
+    run = job(source, "ignored", "unused", *broken).wait()
 
     assert run.said("raised") == [
         "average average.bias",
         "moment optimizer.state[1].exp_avg_sq",
+        "overflow optimizer.state[1].exp_avg_sq",
+        "first_overflow optimizer.state[1].exp_avg_sq",
         "loaded model.0.weight",
         "statistics model.1.running_mean",
         "next_stage model.1.running_mean",
     ]
-    assert run.log.count("the weights are finite again") == 2
+    assert run.log.count("the weights are finite again") == 4
 
 
 def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(job):
@@ -163,6 +175,9 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
         inner[0].requires_grad_(name != "flipped_frozen")
         inner.register_buffer("mask", torch.tensor(-torch.inf))
         inner.register_buffer("cache", torch.zeros(1), persistent=False)
+        if name == "max_norm":
+            inner[0].table = nn.Embedding(2, 64, max_norm=1.0)
+            inner[0].register_forward_hook(lambda it, _, out: out + it.table(torch.tensor(RANK)).sum())
         if name == "ignored":
             DDP._set_params_and_buffers_to_ignore_for_model(inner, ["0.bias"])
         group = dist.new_subgroups(1)[0] if name == "subgroup" else None
@@ -174,7 +189,9 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
             inner.cache.fill_(torch.nan)
             if name.startswith("flipped") and (step, RANK) == (15 if "last" in name else 5, 1):
                 inner[1].weight.data += "last" in name
-                inner[0].weight.data.view(torch.int32)[0, 0] ^= 1 << 8
+                inner[0].weight.data.view(torch.int32)[0, 0] ^= 1 << 22
+            if RANK == 0 and (name, step) in (("merged", 5), ("merged_first", 0), ("merged_last", 15)):
+                inner[0].weight.data.add_(3.0).sub_(3.0)
             if name in ("statistics", "repaired", "lifted") and (step, RANK) == (5, 1):
                 inner[1].running_mean[0] = torch.nan
             if name == "repaired" and step == 8:
@@ -191,7 +208,8 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
             print("raised", name, type(error).__name__, flush=True)
     """
     healthy = ["right", "subgroup", "ignored", "own_bias", "repaired", "local_sgd", "lifted"]
-    differing = ["bypassed", "flipped", "flipped_small", "flipped_frozen", "flipped_last"]
+    healthy += ["merged", "merged_first", "merged_last", "flipped_frozen", "max_norm"]
+    differing = ["bypassed", "flipped", "flipped_small", "flipped_last"]
     run = job(source, *differing, "statistics", *healthy, options=TWO_RANKS).wait()
 
     expected = [*(f"{it} ReplicasDiffer" for it in differing), "statistics Diverged"]
@@ -199,6 +217,7 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
     assert len(run.said("started")) == 1
     assert "statistics: the job has diverged: at step 11, model.module.1.running_mean" in run.log
     assert "own_bias: model.module.0.bias has differed between DDP's ranks since" in run.log
+    assert run.log.count("Such parameters are no longer compared") == 5
 
 
 @pytest.mark.parametrize(

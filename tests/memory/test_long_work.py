@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+import everstep as es
 from everstep.memory.nodes import transfer
 from everstep.memory.nodes.buffers import Buffer, new_file
 from everstep.memory.saving.patience import SLOWEST_BYTES_PER_S, Patience
@@ -81,6 +82,32 @@ def test_the_final_checkpoint_waits_for_an_allocation_that_outlasts_its_timeout(
 
     assert "not there" not in run.log
     assert folders(tmp_path / "stored") == ["step-3-final"]
+
+
+@pytest.mark.parametrize(
+    "after_loop", ["pass", pytest.param("dist.barrier()", marks=pytest.mark.soak)]
+)
+def test_the_final_weights_are_stored_if_one_rank_ends_its_loop_long_after_the_others(
+    job, tmp_path, after_loop
+):
+    source = f"""
+        from everstep.memory.saving import saver
+        saver.LAST_SAVE_TIMEOUT_S = 5.0
+        t = Tiny(directory="stored")
+        for step in t.memory.steps(5):
+            t.train()
+            if (step, RANK) == (4, 0):
+                until(Path("has-left").exists)
+        Path("has-left").touch()
+        t.model.weight.data.fill_(-1)
+        {after_loop}
+    """
+    job(source, options="--nproc-per-node 2").wait()
+
+    assert folders(tmp_path / "stored") == ["step-5-final"]
+    for rank in range(2):
+        state = es.MemoryCheckpointer.read(tmp_path / "stored", rank=rank)
+        assert state["model"]["weight"].unique().tolist() == [5.0]
 
 
 def test_a_killed_worker_is_waited_for_while_it_uses_cpu_time_but_not_for_ever():

@@ -101,6 +101,43 @@ def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(
     assert (other.steps, second.steps, second.said("weight")) == ([], spans((7, 12)), ["12.0"])
 
 
+LIMITED = """
+    limit = int(sys.argv[2])
+    t = Tiny(directory="kept", keep=1)
+    for epoch in t.memory.epochs(-(-limit // 10)):
+        for index in t.memory.steps(10):
+            t.train(10 * epoch + index)
+            if INNER: break
+        if OUTER: break
+    t.finish()
+"""
+
+
+@pytest.mark.parametrize(
+    ("inner", "outer", "limit", "batches"),
+    [
+        ("t.progress['step'] >= limit", "False", 30, range(30)),
+        pytest.param("t.progress['step'] >= limit", "False", 18, range(18), marks=pytest.mark.soak),
+        pytest.param(*["t.progress['step'] >= limit"] * 2, 18, range(18), marks=pytest.mark.soak),
+        # This script leaves each epoch early, so its longer training begins a new one.
+        pytest.param(
+            "index == 2", "False", 30, [0, 1, 2, 10, 11, 12, 20, 21, 22], marks=pytest.mark.soak
+        ),
+    ],
+)
+def test_a_raised_limit_that_a_break_enforces_trains_each_batch_once(
+    job, tmp_path, inner, outer, limit, batches
+):
+    source = LIMITED.replace("INNER", inner).replace("OUTER", outer)
+    job(source, "--max-steps", "15").wait()
+    finals = {it for it in folders(tmp_path / "kept") if "final" in it}
+
+    longer = job(source, "--max-steps", str(limit)).wait()
+
+    assert longer.said("weight") == [f"{sum(batches):.1f}"]
+    assert finals <= set(folders(tmp_path / "kept"))
+
+
 def test_a_loop_that_has_stopped_for_its_score_stops_there_again(job):
     source = script("if t.model.weight.mean() >= 7: break")
 

@@ -4,12 +4,14 @@ import re
 import shlex
 import signal
 
+import msgspec
 import pytest
 import torch
 
 from everstep.cli import main
 from everstep.memory.resuming.experiment import Experiment
 from everstep.state.chosen_seed import is_chosen
+from everstep.state.objects import Objects
 from tests.memory.jobs import spans
 from tests.memory.tiny_jobs import folders
 
@@ -40,43 +42,48 @@ def test_a_seed_is_chosen_if_it_is_named_and_is_not_the_jobs_id(
     assert is_chosen(7, ["train.py", *words.split()], environment) is expected
 
 
-def experiment(word, seed=0, *, is_chosen=True, ranks=1, change=list, is_seeded_late=False):
-    torch.manual_seed(ord(word) if is_seeded_late else seed)
-    torch.randn(100)
-    layer = torch.nn.Linear(8, 8)
-    with torch.no_grad():
-        change(layer.weight)
-    job = Experiment(arguments=(word,), world_size=ranks, seed=seed, is_seed_chosen=is_chosen)
-    return job.with_weights([it.detach() for it in layer.parameters()])
-
-
-def halve(weight):
-    weight.mul_(0.5)
-
-
-def load_trained(weight):
-    weight.add_(1e-5 * torch.randn_like(weight))
+def experiment(words, seed=0, *, draws=0, base=0.0, head=0.0, **fields):
+    torch.manual_seed(seed)
+    model = torch.nn.ModuleDict({"base": torch.nn.Linear(2, 2), "head": torch.nn.Linear(2, 2)})
+    torch.randn(draws)
+    model.base.requires_grad_(False).weight.add_(base)
+    model.head.weight.data.add_(head)
+    job = Experiment.of_this_job(1, "").with_weights(Objects({"model": model}))
+    fields = {"arguments": tuple(words.split()), "is_seed_chosen": True} | fields
+    return msgspec.structs.replace(job, **fields)
 
 
 @pytest.mark.parametrize(
-    ("word", "settings", "proof"),
+    ("words", "settings", "why"),
     [
-        ("b", {"seed": 2}, "its seed was 0, and is 2"),
-        ("b", {"change": halve}, "other initial weights"),
-        ("b", {"change": torch.nn.init.normal_}, "other initial weights"),
-        ("b", {}, ""),
-        ("a", {"seed": 2}, ""),
-        ("a", {"change": halve}, ""),
-        ("b", {"seed": 2, "is_chosen": False}, ""),
-        ("b", {"change": halve, "ranks": 2}, ""),
-        ("b", {"change": load_trained}, ""),
-        ("b", {"is_seeded_late": True}, ""),
+        ("a", {"seed": 2}, "its seed was 0, and is 2"),
+        ("b", {"seed": 2, "is_seed_chosen": False}, ""),
+        ("b", {"base": 0.5}, "the frozen parameter model.base.weight"),
+        ("a", {"base": 0.5}, ""),
+        ("b", {"base": 0.5, "draws": 1}, ""),
+        ("b", {"base": 0.5, "world_size": 2}, ""),
+        ("b", {"head": 0.5}, ""),
+        ("b", {"seed": 2, "base": 0.5, "name": "first"}, ""),
+        ("a", {"name": "second"}, "its name was 'first', and is 'second'"),
     ],
 )
-def test_another_experiment_needs_other_arguments_and_proof(word, settings, proof):
-    why = experiment(word, **settings).why_other_than(experiment("a"))
+def test_another_name_seed_or_base_model_is_another_experiment(words, settings, why):
+    said = experiment(words, **settings).why_other_than(experiment("a", name="first"))
 
-    assert (proof in why, bool(why)) == (True, bool(proof))
+    assert (why in said, bool(said)) == (True, bool(why))
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--lr 0.01 --decay -1 --amp", False),
+        ("--decay -1 --lr=0.01 --amp", False),
+        ("--lr 0.01 --decay -2 --amp", True),
+        ("--lr 0.01 --decay -1", True),
+    ],
+)
+def test_the_next_trial_differs_in_more_than_its_rate(words, expected):
+    assert experiment(words).is_next_trial(experiment("--lr 0.1 --decay -1 --amp")) is expected
 
 
 def run_command(words):
@@ -108,6 +115,27 @@ def test_another_seed_is_refused_until_the_advised_command_has_run(job, tmp_path
 
     run_command(shlex.split(re.search("`everstep (rollback .*?)`", refused.log)[1]))
     assert job(SEEDED, *["--seed", "2", "--steps", "6"]).wait().steps == [5, 6]
+
+
+SWEEP = """
+    rate, momentum, name = sys.argv[1:]
+    t = Tiny(width=4, directory="kept", experiment=name)
+    t.optimizer.param_groups[0].update(lr=float(rate), dampening=float(momentum))
+    for step in t.memory.steps(6):
+        t.train(torch.nan if (step, rate) == (4, "9") else 1.0)
+"""
+
+
+@pytest.mark.parametrize("name", ["", pytest.param("one training", marks=pytest.mark.soak)])
+def test_after_a_divergence_only_a_job_that_just_lowers_the_rate_continues(job, name):
+    job(SWEEP, "9", "0.5", name).wait(93)
+    trial = job(SWEEP, "1", "0.9", name).wait(0 if name else 90)
+    if not name:
+        assert "its last job has diverged" in trial.log
+        assert "experiment=" in trial.log
+        trial = job(SWEEP, "1", "0.5", name).wait()
+
+    assert trial.steps == [5, 6]
 
 
 def test_a_finished_training_stays_and_so_do_the_newest_two_starts_of_edited_jobs(job, tmp_path):

@@ -17,6 +17,7 @@ import itertools
 import os
 import traceback
 import weakref
+from collections.abc import Collection
 from typing import NoReturn
 
 from everstep.core.memory.choice import Choice
@@ -81,8 +82,8 @@ class BrokenWeights:
         # The training has started or resumed, and its loop has neither raised nor been closed.
         self._is_loop_open = False
 
-    def note_start(self, finite_names: int | None) -> None:
-        if self._health.note_start(finite_names):
+    def note_start(self, finite_names: int | None, infinite: Collection[str]) -> None:
+        if self._health.note_start(finite_names, infinite):
             self._agent.clear_condition(ConditionKind.DIVERGED)
         self._is_loop_open = True
         self._number = next(_trainings)

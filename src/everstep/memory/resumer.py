@@ -94,7 +94,7 @@ _OWN_RESUME_IS_BEHIND = (
 _OTHER_SPLIT = "the script has split its data differently, so the resume restores the indices of {}"
 _LOST_SPLIT = (
     "the script has split its data differently into {}, which is too large for a checkpoint. Seed the "
-    "split as the last job did, or run `everstep rollback {}` to accept the new one"
+    "split as the last job did"
 )
 _STARTS_BEYOND = (
     "the script's loop starts at {:,}, which the directory's last job cannot have reached"
@@ -175,6 +175,7 @@ class Resumer:
             # RUNNING is empty except within an `es.restartable` function.
             if not (node.allows_restarts or options.directory or RUNNING):
                 agent.warn(_NO_RESTARTS)
+            options = dataclasses.replace(options, accepted_step=node.accepted_step)
             resumer = cls(Stage(options, agent, peers, choice), parts)
             resumer._read_record(node, met_at)
             on_error.pop_all()
@@ -284,8 +285,12 @@ class Resumer:
         """Take the script's objects. `restore` and `begin` both get the same ones."""
         stage = self.stage
         if self.loader is None:
-            stage.succession.check_experiment(objects, is_resuming=stage.saved is not None)
             stage.schedule.adopt(objects)
+            # A checkpoint of the script's own has other frozen weights each time, as of an EMA.
+            if not stage.schedule.edits.has_script_loaded:
+                stage.succession.note_weights(objects)
+            if stage.saved is not None:
+                stage.succession.check_experiment()
             self.loader = CheckpointLoader(stage, self.parts, objects)
         if stage.saved is not None:
             stage.sizes.prepare(objects)
@@ -356,7 +361,7 @@ class Resumer:
         if names := session.splits.begin(stage.saved.splits if stage.saved else (), common):
             stage.agent.tell(messages.LogOnce(_OTHER_SPLIT.format(", ".join(names))))
         if resume and resume.plan.refuses_other_split and (names := session.splits.unrestorable):
-            raise resume.wrong.error(_LOST_SPLIT.format(", ".join(names), session.step))
+            resume.wrong.refuse(_LOST_SPLIT.format(", ".join(names)))
 
     def note_use(self) -> None:
         """Note that this stage is about to load or train the objects."""
@@ -466,11 +471,14 @@ class PendingResume:
             if why := self._script.finish_resume(
                 why_incomplete, plan, is_resized=resize is not None
             ):
-                raise self.wrong.error(why)
+                self.wrong.refuse(why)
+            elif plan.keeps_refusal:
+                self._script.lacked = saved.why_incomplete
         record = saved.schedule_record()
         stage.schedule.complete_load(record, self._loader.overrides() + apply_changes())
         if plan.applies_edits:
             stage.schedule.apply_edits(record, plan, adaptation or BatchAdaptation(), ranks_ratio)
+        stage.succession.check_trial(has_other_rate=stage.schedule.has_other_rate)
         stage.succession.protect_start(is_edited=stage.schedule.is_edited)
 
         if self._loader.keeps_changes or has_other_batches or stage.skips.changes_next_steps:
@@ -483,7 +491,7 @@ class PendingResume:
             check.note_start(saved.integers, session.integers())
             check.note_batch(saved.batch_checksum, batch_checksum)
         # After a resize, the tensors also have the shards of other ranks.
-        session.start_saving(saved.finite_names if resize is None else None)
+        session.start_saving(saved.finite_names if resize is None else None, saved.began_infinite)
         # As the first save of this process, this only measures the state.
         loop = LoopView(
             position=saved.position,

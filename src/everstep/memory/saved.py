@@ -36,6 +36,8 @@ class Saved(RankRecord, frozen=True, kw_only=True):
     succession: SuccessionRecord | None = None
     skips: SavedSkips | None = None
     finite_names: int | None = None
+    # Releases before 0.11 have not recorded this.
+    began_infinite: list[str] = msgspec.field(default_factory=list)
 
     def schedule_record(self) -> ScheduleRecord | None:
         if self.schedule is None and self.setup is not None:

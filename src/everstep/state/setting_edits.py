@@ -123,6 +123,10 @@ class SettingEdits:
     def has_objects(self) -> bool:
         return bool(self._built)
 
+    @property
+    def has_script_loaded(self) -> bool:
+        return bool(self._loaded_at)
+
     def note_loaded_at(self, count: int) -> None:
         """Note a count that is positive only if the script has loaded a checkpoint of its own."""
         if count > 0:

@@ -146,6 +146,7 @@ def test_an_adapter_alone_is_refused_if_it_would_lack_trained_weights(job, evers
     everstep("export", words[1], tmp_path / "small", "--adapter-only", "--objects=peft,frozen")
     assert "model.head.bias was trained" in everstep(*words)
     assert "head.bias" in read_safetensors(tmp_path / "out/model.safetensors")
+    assert not list(tmp_path.glob("out/**/adapter_model.safetensors"))
 
 
 def test_objects_that_refer_to_each_other_are_exported_for_torch(job, everstep, tmp_path):

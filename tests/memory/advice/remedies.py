@@ -1052,7 +1052,7 @@ OF_VARIABLES = {
         ((1, ""), (1, "")),
     ),
     "compute the rate from the loop's numbers": Remedy(
-        "Compute the rate from the loop's own numbers, or run",
+        "Compute the rate from the loop's own numbers",
         """
           import itertools
           counter = itertools.count()

@@ -121,7 +121,8 @@ def export_objects(args: Namespace) -> None:
     if why_incomplete and args.adapter_only:
         raise ConfigError(f"{why_incomplete}. Omit --adapter-only, to write the whole model too")
     if why_incomplete and adapters:
-        log.warning("%s, so load the whole model and not only the adapter", why_incomplete)
+        log.warning("%s, so only the whole model is written", why_incomplete)
+        adapters = {}
     if not adapters and any(str(key).startswith(lora.PEFT_PREFIX) for key in state):
         log.warning(_IS_OF_PEFT)
 

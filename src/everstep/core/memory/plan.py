@@ -119,6 +119,8 @@ class ResumePlan(msgspec.Struct, frozen=True, kw_only=True):
     are_edits_meant: bool
     # A scheduler's function and the accumulation may differ too, which only running them shows.
     may_have_other_schedule: bool
+    # Nothing but a file that the script reads can explain an edit, so it gets a warning.
+    warns_of_edits: bool
 
     # Each of these ends the job: a tensor that the script changes after `restore()`,
     refuses_changed_tensors: bool
@@ -134,6 +136,8 @@ class ResumePlan(msgspec.Struct, frozen=True, kw_only=True):
     refuses_other_step: bool
     # and a counter that has fallen behind.
     refuses_lower_counter: bool
+    # What has refused an earlier resume from this checkpoint ends the job too, if it shows again.
+    keeps_refusal: bool
 
     # The next step may have begun before, so the log says how it compares with that execution.
     is_step_repeated: bool
@@ -142,8 +146,9 @@ class ResumePlan(msgspec.Struct, frozen=True, kw_only=True):
 def plan_resume(facts: ResumeFacts) -> ResumePlan:
     is_edited = facts.source is Source.EDITED
     is_same = facts.source is Source.SAME
-    # The step may rightly differ if the user has edited the script, or has accepted this resume.
-    is_accepted = is_edited or (facts.is_rolled_back and facts.is_stored)
+    # The step may rightly differ if the user has edited the script, or has chosen this checkpoint.
+    is_chosen = facts.is_rolled_back and facts.is_stored
+    is_accepted = is_edited or is_chosen
     follows_failure = not (facts.is_stored or facts.is_last_save)
 
     script_start = ScriptStart.UNCHANGED
@@ -158,6 +163,7 @@ def plan_resume(facts: ResumeFacts) -> ResumePlan:
         applies_edits=facts.is_other_job or facts.has_other_ranks,
         are_edits_meant=facts.is_other_job,
         may_have_other_schedule=facts.has_other_command,
+        warns_of_edits=is_same and not facts.has_other_command,
         # The change may be the purpose of the edit, and the resume would undo it.
         refuses_changed_tensors=facts.is_other_job and (is_edited or facts.has_other_options),
         # An edited script may do without that state.
@@ -169,5 +175,6 @@ def plan_resume(facts: ResumeFacts) -> ResumePlan:
         refuses_no_step=facts.is_other_job and not facts.is_stage_complete,
         refuses_other_step=not is_accepted,
         refuses_lower_counter=is_same and not is_accepted,
+        keeps_refusal=not is_chosen,
         is_step_repeated=follows_failure or facts.has_got_further,
     )

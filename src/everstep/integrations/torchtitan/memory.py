@@ -190,6 +190,8 @@ class _Training:
         has_loaded = self._steps.target is not None or original(*args, **kwargs)
         if not self._has_begun:
             self._has_begun = True
+            # That load may be the one which gives the model its frozen weights.
+            self._steps.memory.succession.has_weights = self._steps.target is None
             self._steps.begin(
                 self._objects(),
                 self._step(),

@@ -3,6 +3,9 @@
 Each save compares checksums of the parameters. The ranks differ if, for example, the script calls
 the inner module instead of the DDP wrapper, or if a bit has flipped. Buffers are not compared,
 since each rank updates its own.
+
+Healthy ranks may differ too, as when rank 0 merges an adapter for an evaluation and takes it out
+again. So unequal checksums only lead to a measurement (rounding.py), once the training is paused.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,6 +16,7 @@ import torch.distributed as dist
 import xxhash
 from torch.nn.parallel import DistributedDataParallel
 
+from everstep.memory.checks.rounding import Spread, merge_spreads
 from everstep.memory.nodes.peers import Peers
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, values_in_memory
@@ -47,11 +51,15 @@ class Comparison(NamedTuple):
     never_equal: str = ""
     # It has never been equal, like most of the parameters.
     of_other_model: str = ""
+    # Its difference was just measured, and is no reason to stop.
+    harmless: str = ""
 
 
 class _Parameter(NamedTuple):
     name: str
     tensor: torch.Tensor
+    # An embedding with `max_norm` changes the rows that its own rank looks up.
+    is_renormalized: bool
 
 
 class DdpCheck:
@@ -65,6 +73,7 @@ class DdpCheck:
         # This rank's checksums at the start of the loop, until the first comparison.
         self._at_start: DdpChecksums | None = {}
         self._have_been_equal: set[int] = set()
+        self._harmless: set[int] = set()
 
     def note_start(self) -> None:
         self._at_start = self.checksums()
@@ -93,7 +102,7 @@ class DdpCheck:
             region_by_id, {(int(id_), False): int.from_bytes(it, "little") for id_, it in digests}
         )
 
-    def compare(self, peers: Peers, merged: DdpChecksums) -> Comparison:
+    def compare(self, peers: Peers, merged: DdpChecksums, *, may_measure: bool) -> Comparison:
         """Return what differs, given the checksums of all ranks. All ranks must call this."""
         if self._at_start is not None:
             at_start = peers.all_reduce(self._at_start, merge_checksums, DdpChecksums)
@@ -102,15 +111,32 @@ class DdpCheck:
         ids = {id_ for id_, _ in merged}
         differing = _differing(merged)
         self._have_been_equal |= ids - differing
+        differing -= self._harmless
         if not differing:
             return Comparison()
+        harmless = (
+            self._find_harmless(peers, differing & self._have_been_equal) if may_measure else set()
+        )
+        self._harmless |= harmless
+        differing -= harmless
         never_equal = differing - self._have_been_equal
         name = self._name_one(peers, never_equal)
         return Comparison(
             broken=self._name_one(peers, differing & self._have_been_equal),
             never_equal=name,
             of_other_model=name if len(never_equal) > len(ids) / 2 else "",
+            harmless=self._name_one(peers, harmless),
         )
+
+    def _find_harmless(self, peers: Peers, ids: set[int]) -> set[int]:
+        parameters = {id_: it for id_, it in (self._replicated or {}).items() if id_ in ids}
+        own = {
+            id_: Spread.of(it.tensor)
+            for id_, it in parameters.items()
+            if it.tensor.requires_grad and not it.is_renormalized
+        }
+        spreads = peers.all_reduce(own, merge_spreads, dict[int, Spread])
+        return {id_ for id_ in ids if id_ not in spreads or spreads[id_].is_rounding}
 
     def _name_one(self, peers: Peers, ids: set[int]) -> str:
         """Return the same name on all ranks, including those that lack these parameters."""
@@ -136,11 +162,16 @@ def _find_replicated(objects: Objects) -> dict[int, _Parameter]:
             ranks_of.update(_ranks_by_parameter(wrapper))
     replicated = {}
     for owner, module in objects.modules.items():
+        renormalized = {
+            id(it.weight)
+            for it in module.modules()
+            if isinstance(it, torch.nn.Embedding | torch.nn.EmbeddingBag) and it.max_norm
+        }
         for path, tensor in module.named_parameters():
             if id(tensor) in ranks_of:
                 name = f"{owner}.{without_wrappers(path)}"
                 id_ = xxhash.xxh3_64_intdigest(name.encode(), seed=ranks_of[id(tensor)])
-                replicated[id_] = _Parameter(name, tensor)
+                replicated[id_] = _Parameter(name, tensor, id(tensor) in renormalized)
     return replicated
 
 

@@ -1,12 +1,12 @@
-"""Looks for proof that a job is another experiment than the one that has saved a checkpoint.
+"""Looks for signs that a job is another experiment than the one that has saved a checkpoint.
 
-Other arguments are needed for that, but prove nothing alone, since job ids and `--workers` change.
-The proof is another seed that the user has chosen, or other initial weights from the same seed.
+Only the argument `experiment` settles that. Other command-line arguments show nothing alone, since
+job ids and `--workers` change. The signs are another seed that the user has chosen, and frozen
+weights that no random number explains, as those of another base model.
 """
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
 
 import msgspec
 import torch
@@ -15,14 +15,16 @@ import xxhash
 from everstep.settings.redaction import redacted_words
 from everstep.settings.worker_environment import copy_of_environment
 from everstep.state.chosen_seed import is_chosen
+from everstep.state.inspection.parameter_bytes import spaced_samples_of
+from everstep.state.layout import as_bytes
+from everstep.state.objects import Objects
+from everstep.torch_private.modules import without_wrappers
 
-# The first values of the first parameters are searched among this many of the seed's draws.
-PARAMETERS_MAX = 8
-VALUES_MIN = 16
-VALUES_MAX = 64
-DRAWS = 1 << 20
-# torch turns this many uniform numbers into normal ones at a time.
-NORMAL_BLOCK = 16
+# About this many of the frozen parameters are sampled.
+PARAMETERS = 32
+
+# This matches an option with its value, such as `--lr 0.1`, or any other word.
+_ARGUMENT = re.compile(r"--?[A-Za-z][^\0=]*\0(?!--?[A-Za-z])[^\0]*|[^\0]+")
 
 
 class Experiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,11 +36,14 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     # The seed appears in the arguments or the configuration, and is not the job's id.
     is_seed_chosen: bool
-    # These are checksums of the parameters that were provably drawn from the seed, by index.
-    weights: dict[int, int] = {}
+    # Releases before 0.11 have recorded none of the following. This is the argument `experiment`.
+    name: str = ""
+    # These are checksums of torch's generator after the script's setup, and of frozen parameters.
+    generator: int = 0
+    frozen: dict[str, int] = {}
 
     @classmethod
-    def of_this_job(cls, world_size: int) -> Experiment:
+    def of_this_job(cls, world_size: int, name: str) -> Experiment:
         """Call this before a resume replaces the state of torch's generator."""
         words = [it.encode(errors="replace").decode() for it in redacted_words(sys.argv[1:])]
         seed = torch.initial_seed()
@@ -47,67 +52,45 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
             world_size=world_size,
             seed=seed,
             is_seed_chosen=is_chosen(seed, sys.argv, copy_of_environment()),
+            name=name.encode(errors="replace").decode(),
+            generator=_checksum([torch.get_rng_state()]),
         )
 
-    def with_weights(self, parameters: Sequence[torch.Tensor]) -> Experiment:
-        """Add the initial weights. Call this before they are loaded or trained."""
-        return msgspec.structs.replace(self, weights=_drawn_weights(parameters, self.seed))
+    def with_weights(self, objects: Objects) -> Experiment:
+        """Add the frozen weights. Call this before they are loaded."""
+        frozen = [
+            (f"{owner}.{without_wrappers(path)}", it)
+            for owner, module in objects.modules.items()
+            for path, it in module.named_parameters()
+            if not it.requires_grad and not torch.nn.parameter.is_lazy(it)
+        ]
+        sampled = frozen[:: len(frozen) // PARAMETERS + 1]
+        checksums = {name: _checksum(spaced_samples_of(it)) for name, it in sampled}
+        return msgspec.structs.replace(self, frozen=checksums)
 
     def why_other_than(self, saved: Experiment) -> str:
-        """Return the proof that these are two experiments, or ""."""
-        if self.arguments == saved.arguments:
-            return ""
-        if self.seed != saved.seed:
-            is_proof = self.is_seed_chosen and saved.is_seed_chosen
-            return f"its seed was {saved.seed}, and is {self.seed}" if is_proof else ""
-        differ = (saved.weights.get(index, it) != it for index, it in self.weights.items())
-        if self.world_size == saved.world_size and any(differ):
-            return "the same seed has given it other initial weights"
+        """Say why these are two experiments, or return ""."""
+        if self.name and saved.name:
+            is_same = self.name == saved.name
+            return "" if is_same else f"its name was {saved.name!r}, and is {self.name!r}"
+        if self.seed != saved.seed and self.is_seed_chosen and saved.is_seed_chosen:
+            return f"its seed was {saved.seed}, and is {self.seed}"
+        is_drawn_alike = (self.generator, self.world_size) == (saved.generator, saved.world_size)
+        if is_drawn_alike and self.arguments != saved.arguments:
+            for name, checksum in self.frozen.items():
+                if saved.frozen.get(name, checksum) != checksum:
+                    return f"the arguments differ, and so does the frozen parameter {name}"
         return ""
 
-
-def _drawn_weights(parameters: Sequence[torch.Tensor], seed: int) -> dict[int, int]:
-    """Return checksums of those parameters whose values are scaled draws from this seed.
-
-    Nothing else shows that the script has neither loaded them, nor built them before it set its
-    seed. Weights that were drawn on a GPU, or after many other numbers, are not recognized.
-    """
-    starts = {
-        index: it.flatten()[:VALUES_MAX].cpu()
-        for index, it in enumerate(parameters[:PARAMETERS_MAX])
-        if it.numel() >= VALUES_MIN and it.dtype is torch.float32 and not it.is_meta
-    }
-    streams = [(it, _rises_of(it)) for it in _draws_of(seed)] if starts else []
-    return {
-        index: xxhash.xxh3_64_intdigest(repr(values.tolist()).encode())
-        for index, values in starts.items()
-        if any(_is_among(values, *stream) for stream in streams)
-    }
+    def is_next_trial(self, saved: Experiment) -> bool:
+        """Return whether a job with another learning rate differs in more than that argument."""
+        if self.name and saved.name:
+            return False
+        own, other = ({*_ARGUMENT.findall("\0".join(it.arguments))} for it in (self, saved))
+        return max(len(own - other), len(other - own)) > 1
 
 
-def _draws_of(seed: int) -> Iterator[torch.Tensor]:
-    """Yield the seed's first uniform numbers, and its normal ones for each place of a block."""
-    generator = torch.Generator()
-    yield torch.rand(
-        DRAWS, generator=generator.manual_seed(seed), dtype=torch.float32, device="cpu"
+def _checksum(tensors: list[torch.Tensor]) -> int:
+    return xxhash.xxh3_64_intdigest(
+        b"".join(as_bytes(it).cpu().numpy().tobytes() for it in tensors)
     )
-    for skipped in range(NORMAL_BLOCK):
-        torch.rand(
-            skipped, generator=generator.manual_seed(seed), dtype=torch.float32, device="cpu"
-        )
-        count = DRAWS // NORMAL_BLOCK
-        yield torch.randn(count, generator=generator, dtype=torch.float32, device="cpu")
-
-
-def _rises_of(values: torch.Tensor) -> bytes:
-    """Return a byte for each pair of neighbors, which scaling the values leaves as it is."""
-    return (values.diff() > 0).numpy().tobytes()
-
-
-def _is_among(values: torch.Tensor, draws: torch.Tensor, rises: bytes) -> bool:
-    for match in re.finditer(re.escape(_rises_of(values)), rises):
-        pair = torch.stack([values, draws[match.start() : match.end() + 1]])
-        # This allows for float32's rounding, and for far less than a step of training.
-        if torch.corrcoef(pair.double())[0, 1] > 1 - 1e-11:
-            return True
-    return False

@@ -43,6 +43,9 @@ _UNKNOWN = (
     "the checkpoint does not show whether the script was edited or the training has changed these "
     "settings, so it takes precedence: {}. To change one, set it after memory.restore()"
 )
+_IS_UNEXPLAINED = (
+    "{}. Neither the script nor its arguments have changed, so check that this is meant"
+)
 _CONVERTED = "{}, so the count of {} is multiplied by {:.4g}"
 _OTHER_EPOCH = "an epoch has another number of steps"
 _OTHER_RANKS = "accelerate steps a scheduler once for each rank"
@@ -121,6 +124,7 @@ class ScheduleResume:
         self._counts_epochs = False
         self._rates: list[float] = []
         self._line = ""
+        self._warns_of_edits = False
         self._is_measured = False
         self._hook = contextlib.ExitStack()
 
@@ -253,6 +257,7 @@ class ScheduleResume:
         except StateMismatch as error:
             raise self._sizes.mismatch(str(error)) from None
         self.is_edited = bool(self._line)
+        self._warns_of_edits = plan.warns_of_edits
         self._saved = self.epochs.position
         self._increments = self._stepping()
         ratio = adaptation.steps_ratio()
@@ -264,6 +269,11 @@ class ScheduleResume:
         self.epochs.expect(may_be_edited=plan.may_have_other_schedule)
         hook = untraced(lambda *_: self._before_optimizer_step())
         self._hook.enter_context(register_optimizer_step_pre_hook(hook))
+
+    @property
+    def has_other_rate(self) -> bool:
+        """Whether the edits have changed a learning rate."""
+        return self.is_edited and self._rates != self.edits.rates()
 
     def _expect_per_rank(self, saved: dict[str, RankSchedule]) -> None:
         for name, scheduler in self._stepped_per_rank().items():
@@ -391,7 +401,10 @@ class ScheduleResume:
         pairs = zip(self._rates, self.edits.rates(), strict=False)
         if changed := [f"{new:.6g} instead of {old:.6g}" for old, new in pairs if old != new]:
             line += f". The learning rate is {', '.join(changed)}"
-        self._agent.tell(LogOnce(line))
+        if self._warns_of_edits:
+            self._agent.warn(_IS_UNEXPLAINED.format(line))
+        else:
+            self._agent.tell(LogOnce(line))
 
     def _log_counts(self) -> None:
         for name, ratio in (self._ratios or {}).items():

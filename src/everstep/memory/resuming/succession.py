@@ -32,10 +32,11 @@ from everstep.storage.pruning import STARTS_KEPT, keep_start
 WRITE_S_MAX = 1800.0
 
 _OTHER_EXPERIMENT = (
-    "it has another experiment, since the arguments differ and {}. Nothing was overwritten. Pass "
-    "another directory for a new training. To continue this one anyway, run `everstep rollback {}` "
-    "and start the job again"
+    "it has another experiment, since {}. Nothing was overwritten. Pass another directory for a new "
+    "training. To continue this one anyway, run `everstep rollback {}` and start the job again. If "
+    'all jobs of a training pass experiment="NAME" to their checkpointer, that name alone decides'
 )
+_NEXT_TRIAL = "its last job has diverged, and this one changes more than the learning rate"
 _KEEPS_FINAL = "{} is never deleted, since it is the end of a finished training"
 _KEEPS_START = (
     "{} is kept, since this job continues it with other arguments and settings. The newest {} such "
@@ -67,6 +68,8 @@ class Succession:
         # The checkpoint's record. Releases before 0.10 have stored none.
         self._saved: SuccessionRecord | None = None
         self._passed_over = 0
+        # A trainer's adapter makes this False if it has kept the trainer from loading any weights.
+        self.has_weights = True
         # When this process has first saved, and at which number of its loop.
         self._first_save: tuple[float, int] | None = None
 
@@ -77,7 +80,9 @@ class Succession:
         if saved is not None and saved.job == self._choice.history.job:
             self._experiment = saved.experiment
         elif self._options.directory and self._peers.rank == 0:
-            self._experiment = Experiment.of_this_job(self._peers.world_size)
+            self._experiment = Experiment.of_this_job(
+                self._peers.world_size, self._options.experiment
+            )
 
     @property
     def is_open(self) -> bool:
@@ -92,15 +97,25 @@ class Succession:
 
     # ---- another experiment
 
-    def check_experiment(self, objects: Objects, *, is_resuming: bool) -> None:
-        """Take the objects before any load. Raise ConfigError if they are another experiment's."""
-        if self._experiment is not None and not self._is_of_this_job:
-            self._experiment = self._experiment.with_weights(objects.trained_parameters())
-        if not (is_resuming and self.is_open):
-            return
-        own = self._experiment
-        saved = None if self._saved is None else self._saved.experiment
-        why = own.why_other_than(saved) if own and saved else ""
+    def note_weights(self, objects: Objects) -> None:
+        """Take the objects as the script has set them up, before any load."""
+        if self._experiment is not None and self.has_weights and not self._is_of_this_job:
+            self._experiment = self._experiment.with_weights(objects)
+
+    def check_experiment(self) -> None:
+        """Before any load, raise ConfigError if the checkpoint is another experiment's."""
+        if self.is_open:
+            own, saved = self._experiment, self._saved and self._saved.experiment
+            self._refuse_if_any(own.why_other_than(saved) if own and saved else "")
+
+    def check_trial(self, *, has_other_rate: bool) -> None:
+        """After the edits, raise ConfigError if a sweep's next trial has found a diverged one."""
+        if self.is_open and self._choice.follows_divergence:
+            own, saved = self._experiment, self._saved and self._saved.experiment
+            is_trial = has_other_rate and own and saved and own.is_next_trial(saved)
+            self._refuse_if_any(_NEXT_TRIAL if is_trial else "")
+
+    def _refuse_if_any(self, why: str) -> None:
         with failing_with_peers():
             why = self._peers.all_reduce(why, max)
         if why:

@@ -103,7 +103,7 @@ class JointCheck:
         self.have_all_come = True
         try:
             merged = self._peers.all_reduce(request.report, WeightReport.merge)
-            request.result.set_result(self._health.evaluate(self._peers, merged))
+            request.result.set_result(self._health.evaluate(self._peers, merged, is_paused=True))
         finally:
             # This has an effect only if a connection has failed.
             request.result.cancel()
