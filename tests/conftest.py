@@ -12,7 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from everstep.settings.nccl_variables import NCCL_DEFAULTS, NCCL_VARIABLES
+from everstep.settings.nccl_variables import NCCL_VARIABLES
 from tests.support.fakegpu import IS_EMULATED
 from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
@@ -155,7 +155,7 @@ def _use_one_thread_in_torch() -> None:
 @pytest.fixture(autouse=True)
 def _restore_nccl_variables() -> Iterator[None]:
     """A Manager sets these in its process. They would turn NCCL's watchdog off in later tests."""
-    names = NCCL_VARIABLES.keys() | NCCL_DEFAULTS.keys()
+    names = NCCL_VARIABLES.keys()
     before = {name: os.environ[name] for name in names if name in os.environ}
     yield
     for name in names:

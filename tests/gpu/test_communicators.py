@@ -75,9 +75,6 @@ class Pair:
 def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     for name, value in NCCL_VARIABLES.items():
         monkeypatch.setenv(name, value)
-    # After an error torch's watchdog sleeps four times as long, and its group cannot be freed.
-    monkeypatch.setenv("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "100")
-    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", f"{TIMEOUT_S:.0f}")
     with HostedStore() as store, ThreadPoolExecutor(2) as threads:
         pair = Pair(store, threads)
         with pair.groups[0], pair.groups[1]:

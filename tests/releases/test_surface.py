@@ -23,6 +23,8 @@ OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 # Only a converted script used these. It is refused (test_mixed_releases.py, launcher/test_removed.py).
 OF_CONVERTED_SCRIPTS = (
     "call everstep:init_process_group(",
+    "call everstep:Manager.enumerate(",
+    "call everstep:Manager.epochs(",
     "message Needs:",
     "message ask-setup-host:",
     "message setup-host:",
@@ -41,7 +43,8 @@ def unlisted(
     assert lines
     section = next(iter(SECTIONS.values())) if section is None else section
     steps = section.partition("### Before you upgrade")[2].partition("\n### ")[0]
-    quoted = " ".join(re.findall(r"`([^`]+)`", steps))
+    without_blocks = re.sub(r"```.*?```", "", steps, flags=re.DOTALL)
+    quoted = " ".join(re.findall(r"`([^`]+)`", without_blocks))
     return [
         f"{name} in {line}"
         for line in lines

@@ -15,7 +15,7 @@ from everstep.settings.config import (
     manager_settings,
 )
 from everstep.settings.hosts import LIGHTHOUSE_PORT, is_ipv6, lighthouse_url
-from everstep.settings.nccl_variables import NCCL_DEFAULTS, NCCL_VARIABLES
+from everstep.settings.nccl_variables import NCCL_VARIABLES
 
 ENV = {
     "EVERSTEP_LIGHTHOUSE": "lh.example:1234",
@@ -216,10 +216,9 @@ def test_a_token_file_with_no_token_in_it_is_refused(tmp_path: Path, content: by
 def test_a_job_over_nccl_outlives_its_peers_whatever_torchrun_has_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name in (*NCCL_VARIABLES, *NCCL_DEFAULTS):
+    for name in NCCL_VARIABLES:
         monkeypatch.setenv(name, "1")
     manager_settings()
     assert {os.environ[name] for name in NCCL_VARIABLES} == {"1"}
     manager_settings(backend="nccl")
     assert {name: os.environ[name] for name in NCCL_VARIABLES} == NCCL_VARIABLES
-    assert {os.environ[name] for name in NCCL_DEFAULTS} == {"1"}

@@ -29,7 +29,7 @@ from everstep.settings.checks import (
     one_or_several,
 )
 from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
-from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
+from everstep.settings.nccl_variables import NCCL_VARIABLES
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.removed import refuse
@@ -284,7 +284,7 @@ def manager_settings(
     # Save those values, so that replica_groups/collectives/nccl.py can check them.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
-        os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))
+        os.environ.update(NCCL_VARIABLES)
     address = lighthouse
     address_source = "lighthouse"
     if address is None:

@@ -55,17 +55,12 @@ def test_asking_for_nccl_where_it_cannot_work_says_what_to_do() -> None:
 
 def test_debugging_aids_that_end_the_process_with_a_peer_are_refused() -> None:
     nccl.check_environment(QUIET)
-    with pytest.raises(ConfigError, match=r"TORCH_DISTRIBUTED_DEBUG=DETAIL makes .* unset it"):
-        nccl.check_environment(QUIET | {"TORCH_DISTRIBUTED_DEBUG": "DETAIL"})
+    with pytest.raises(ConfigError, match=r"TORCH_NCCL_BLOCKING_WAIT=1 makes .* unset it"):
+        nccl.check_environment(QUIET | {"TORCH_NCCL_BLOCKING_WAIT": "1"})
 
 
-def test_a_workers_first_group_has_no_monitor_and_the_users_flight_recorder() -> None:
-    users = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "50", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
-    environment = nccl_variables.with_nccl_variables(users | {"TORCH_NCCL_ENABLE_MONITORING": "1"})
-    assert environment["TORCH_NCCL_TRACE_BUFFER_SIZE"] == "50"
-    assert environment["TORCH_NCCL_ENABLE_MONITORING"] == "0"
-    assert "TORCH_FR_BUFFER_SIZE" not in environment
-    assert nccl_variables.with_nccl_variables({})["TORCH_FR_BUFFER_SIZE"] == "0"
+def test_a_replica_group_keeps_torchs_flight_recorder() -> None:
+    assert "TORCH_FR_BUFFER_SIZE" not in nccl_variables.with_nccl_variables({})
 
 
 @pytest.mark.parametrize(("given", "used"), [("0", "0"), ("1", "3"), ("2", "3"), ("3", "3")])

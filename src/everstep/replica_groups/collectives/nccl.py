@@ -23,12 +23,6 @@ from everstep.replica_groups.collectives.process_group import ReconfigurableProc
 from everstep.replica_groups.collectives.rebuilt import RebuiltProcessGroup
 
 _TRUE_VALUES = ("1", "true", "t", "y", "yes")
-# With any of these values, torch would end the process or hang when a peer dies (see `check_nccl`).
-_REFUSED_VALUES = {
-    "TORCH_NCCL_DESYNC_DEBUG": _TRUE_VALUES,
-    "TORCH_NCCL_BLOCKING_WAIT": _TRUE_VALUES,
-    "TORCH_DISTRIBUTED_DEBUG": ("detail",),
-}
 # NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. It
 # then takes that algorithm's buffers from the driver. So the warm-up tries several sizes, up to
 # that of a full bucket of gradients.
@@ -106,16 +100,9 @@ class NcclProcessGroup(RebuiltProcessGroup):
 def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
     """Raise ConfigError with a remedy, unless NCCL works here and survives a peer's death.
 
-    torch's handling of errors is made for jobs that end with their first failure:
-
-    - Its *watchdog* thread ends the process when a peer has died. With
-      TORCH_NCCL_ASYNC_ERROR_HANDLING=0 it only writes that to the log.
-    - A second thread, the *monitor*, ends the process when the watchdog is stuck.
-      TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
-
-    torch reads both variables when it builds a group. `manager_settings` in settings/config.py sets
-    them for the groups that are built here. But some debugging variables silently make the watchdog
-    end the process after all, so this function refuses them.
+    torch's watchdog thread ends the process when a peer has died. With
+    TORCH_NCCL_ASYNC_ERROR_HANDLING=0, which `manager_settings` in settings/config.py sets, it only
+    writes that to the log. With TORCH_NCCL_BLOCKING_WAIT there is no watchdog to see the error.
     """
     if not torch.distributed.is_nccl_available():
         raise ConfigError(
@@ -132,10 +119,9 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
 
 
 def check_environment(environ: Mapping[str, str]) -> None:
-    """Raise ConfigError for debugging variables that make a peer's death fatal to this process."""
-    for name, values in _REFUSED_VALUES.items():
-        if environ.get(name, "").lower() in values:
-            raise ConfigError(
-                f"{name}={environ[name]} makes torch terminate this process or hang when a peer "
-                "dies: unset it"
-            )
+    """Raise ConfigError for a variable that makes a peer's death fatal to this process."""
+    if (value := environ.get("TORCH_NCCL_BLOCKING_WAIT", "")).lower() in _TRUE_VALUES:
+        raise ConfigError(
+            f"TORCH_NCCL_BLOCKING_WAIT={value} makes torch terminate this process or hang when a "
+            "peer dies: unset it"
+        )
