@@ -80,6 +80,9 @@ MEMORY = """
         t.train()
         say("trained", "once")
 """
+DDP = f"""
+    torch.distributed.init_process_group("gloo")
+    print("made a group in", __name__){MEMORY}"""
 GROUPS = """
     with es.Manager() as manager:
         model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
@@ -103,7 +106,7 @@ RESTARTABLE = """
 @pytest.mark.parametrize(
     ("source", "options"),
     [
-        pytest.param(MEMORY, "", id="memory"),
+        pytest.param(MEMORY, "", id="memory", marks=SOAK),
         pytest.param(GROUPS, "--replica-groups 1", id="groups", marks=SOAK),
         pytest.param(RESTARTABLE, "", id="restartable", marks=SOAK),
     ],
@@ -115,3 +118,10 @@ def test_a_script_without_a_main_guard_is_told_to_add_one(job, source, options):
     assert refused.said("trained") == []
     guarded = job(f'if __name__ == "__main__":{source}', options).wait()
     assert guarded.said("trained") == ["once"] * 3
+
+
+def test_a_ddp_script_without_a_main_guard_is_refused_before_its_second_process_group(job):
+    refused = job(DDP, "--max-restarts 0 --nproc-per-node 2").wait(1)
+
+    assert 'under `if __name__ == "__main__":`' in refused.log
+    assert refused.said("made a group in") == ["__main__"] * 2
