@@ -26,14 +26,15 @@ def figures(launches, now, *, is_down=False, attempts=None):
 
 @pytest.mark.parametrize("order", [list, reversed])
 def test_the_phases_and_the_kept_steps_add_up_to_the_jobs_time(order):
-    launches = {0: HUNG, 10_830: attempt("b", 640, 50, restore_s=40, repeated=4)}
+    launches = {0: HUNG, 10_830: attempt("b", 640, 50, restore_s=40, loader_s=15, repeated=4)}
     found = figures(dict(order(launches.items())), 14_480)
     assert found["cost_s"] == {
         "detection": 540,
         "shutdown": 30,
         "waiting": 3600,
         "setup": 600,
-        "restore": 40,
+        "restore": 25,
+        "loader": 15,
         "repeated": 5 * 60,
     }
     assert found["wall_s"] - found["lost_s"] == 146 * 60

@@ -8,8 +8,10 @@ import pytest
 from everstep.core.status.explanation import of_job
 from everstep.errors import ConfigError
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.operate import ask
+from everstep.link.operate import ask, job_status
+from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
+from tests.memory.tiny_jobs import TinyJob, joining
 from tests.support.kit.agents import stderr_of
 from tests.support.kit.restarting_job import DEADLINE_S, FIRST_STEP, RestartingJob
 from tests.support.waiting import wait_until
@@ -50,6 +52,26 @@ def test_a_job_is_back_at_its_first_step_and_its_cost_agrees_with_the_scripts_cl
     assert end["goodput"] == pytest.approx(1 - lost_s / wall_s, rel=0.1)
     assert ", 1 failure, goodput " in stderr_of(job.agents[0])
     assert f"checkpoint of step {after[0] - 1:,.0f};" in stderr_of(job.agents[0])
+
+
+SLOW_LOADER = """
+    t = Tiny()
+    loader = torch.utils.data.DataLoader(
+        range(9), num_workers=1, multiprocessing_context="fork", worker_init_fn=lambda _: time.sleep(1)
+    )
+    for index, _ in t.memory.enumerate(loader):
+        t.train()
+        if index == 5 and once("kill"):
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_the_loaders_start_is_a_phase_of_its_own(spawn, tmp_path, lighthouse):
+    options = f"--no-standby --max-restarts 1 {joining(lighthouse)}"
+    TinyJob(spawn, tmp_path, SLOW_LOADER, options=options).wait()
+
+    cost_s = job_status(target(lighthouse=lighthouse.url))["summary"]["cost_s"]
+    assert cost_s["loader"] >= 1
 
 
 @pytest.mark.soak

@@ -37,6 +37,7 @@ class Cost(NamedTuple):
     # This includes the time by which the first step exceeds a usual one, as for compiling.
     setup: float = 0.0
     restore: float = 0.0
+    loader: float = 0.0
     repeated: float = 0.0
 
     def plus(self, other: Cost) -> Cost:
@@ -87,7 +88,8 @@ class _Attempt:
             self.last_step_at = self.launched_at
         # The ranks wait for the one whose restore takes longest.
         restore_s = max(report.restore_s, self.report.restore_s)
-        self.report = msgspec.structs.replace(report, restore_s=restore_s)
+        loader_s = max(report.loader_s, self.report.loader_s)
+        self.report = msgspec.structs.replace(report, restore_s=restore_s, loader_s=loader_s)
         if report.steps and not self._points:
             self._add_point(1, launched_at + report.first_step_s)
             self.first_step_at = self.last_step_at
@@ -118,7 +120,9 @@ class _Attempt:
         """Return the time from the launch to the first step's start, or else to the failure."""
         ready_at = self.time_after(0) if self.report.steps else self.noticed_at(until)
         restore_s = min(self.report.restore_s, ready_at - self.launched_at)
-        return Cost(setup=ready_at - self.launched_at - restore_s, restore=restore_s)
+        loader_s = min(self.report.loader_s, restore_s)
+        setup_s = ready_at - self.launched_at - restore_s
+        return Cost(setup=setup_s, restore=restore_s - loader_s, loader=loader_s)
 
     def cost_of_end(self, until: float) -> Cost:
         """Return the time from the last step to `until`, when the next attempt is launched."""

@@ -27,6 +27,7 @@ PHASE_NAMES = {
     "waiting": "waiting for nodes",
     "setup": "the script's setup",
     "restore": "the restore",
+    "loader": "the loader's start",
     "repeated": "repeated steps",
 }
 # A shorter phase would be shown as "0 s".

@@ -94,6 +94,7 @@ class AttemptTimer:
             has_checkpointer=True,
             is_restoring=latest.phase is StagePhase.RESUMING,
             restore_s=stepped[0].restore_s_until(time.monotonic()),
+            loader_s=stepped[0].loader_s,
             repeated=self._memory.log.repeated_steps,
         )
 
