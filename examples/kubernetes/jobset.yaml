@@ -57,6 +57,10 @@ spec:
                     - {name: EVERSTEP_JOB_ID, value: "train-$(JOBSET_UID)"}
                     - {name: EVERSTEP_LIGHTHOUSE, value: "everstep-lighthouse:29520"}
                     - {name: NUM_REPLICA_GROUPS, value: "4"}
+                    # A new pod finds what torch.compile has compiled in the others.
+                    - {name: TORCHINDUCTOR_CACHE_DIR, value: /job/compile-cache}
+                    # Triton's cache stays in the pod, since simultaneous compilations can crash on NFS.
+                    - {name: TRITON_CACHE_DIR, value: /tmp/triton-cache}
                     - name: EVERSTEP_TOKEN
                       valueFrom:
                         secretKeyRef: {name: everstep-token, key: token}

@@ -56,8 +56,11 @@ export self=$SLURM_JOB_ID
 [ "$self" != "$SLURM_ARRAY_JOB_ID" ] || self+=_$SLURM_ARRAY_TASK_ID
 export EVERSTEP_JOB_ID=$SLURM_JOB_ID EVERSTEP_TOKEN_FILE=$folder/token
 unset EVERSTEP_LIGHTHOUSE
-# A spare or a requeued job finds what torch.compile has compiled on the other nodes.
-export TORCHINDUCTOR_CACHE_DIR=${TORCHINDUCTOR_CACHE_DIR:-$folder/compile-cache}
+# A spare or a later job finds what torch.compile has compiled before. That is code, so nobody else may write to it.
+if [ -z "$TORCHINDUCTOR_CACHE_DIR" ]; then
+  cache=$PWD/compile-cache-$UID
+  (umask 077 && mkdir -p "$cache") && [ -O "$cache" ] && export TORCHINDUCTOR_CACHE_DIR=$cache
+fi
 
 on_each_node() {
   local triton_cache
@@ -126,7 +129,7 @@ requeue() {
   scontrol requeue "$self"
 }
 
-# The folder holds the token and compiled code, so nobody else may open it.
+# The folder holds the token, so nobody else may open it.
 rm -rf "$folder/ended" "$folder/signalled"
 (umask 077 && mkdir -p "$folder/ended" "$folder/stored-steps") || exit 90
 # The last run could not tell if it was preempted, or killed during its write.

@@ -22,6 +22,11 @@ export self=$SLURM_JOB_ID # for Slurm's commands. The last task of a job array h
 export PET_RDZV_BACKEND=c10d PET_RDZV_ENDPOINT=$first:$port EVERSTEP_DISCOVERY_DIR=$folder EVERSTEP_TOKEN_FILE=$folder/token
 export EVERSTEP_JOB_ID=$SLURM_JOB_ID${SLURM_RESTART_COUNT:+-$SLURM_RESTART_COUNT} # a requeued job waits for no former node
 unset EVERSTEP_LIGHTHOUSE
+# A spare or a later job finds what torch.compile has compiled before. That is code, so nobody else may write to it.
+if [ -z "$TORCHINDUCTOR_CACHE_DIR" ]; then
+  cache=$PWD/compile-cache-$UID
+  (umask 077 && mkdir -p "$cache") && [ -O "$cache" ] && export TORCHINDUCTOR_CACHE_DIR=$cache
+fi
 
 [ $# -gt 0 ] || set -- examples/train.py --epochs 1000 --checkpoints "$folder/checkpoints"
 
@@ -39,6 +44,10 @@ on_each_node() { # train, and again if `everstep run` is killed or fails, up to 
   log_to_file
   watch_nodes &>/dev/null &
   disown
+  local triton_cache # it stays on the node, since simultaneous compilations can crash on NFS
+  if [ -z "$TRITON_CACHE_DIR" ] && triton_cache=$(mktemp --directory --tmpdir everstep-triton.XXXXXX); then
+    export TRITON_CACHE_DIR=$triton_cache
+  fi
   failures=$earlier_failures
   while true; do
     train "$@" &
@@ -54,6 +63,7 @@ on_each_node() { # train, and again if `everstep run` is killed or fails, up to 
   done
   [ "$failures" = "$earlier_failures" ] || echo "$failures" >"$folder/failures"
   echo $code >"$folder/ended/$SLURMD_NODENAME"
+  [ -z "$triton_cache" ] || rm -rf "$triton_cache"
   end_without_batch_host
   exec &>/dev/null
   timeout 10 tail --pid=$copier --sleep-interval=0.2 -f /dev/null # wait for the last lines

@@ -106,7 +106,7 @@ def test_gpus_in_the_wrong_place_are_warned_of():
 
 
 def test_only_the_cache_of_inductor_is_on_the_shared_volume():
-    for job in (job_of("{nodes: 2, stateGiBPerNode: 1}"), example_job()):
+    for job in (job_of("{nodes: 2, stateGiBPerNode: 1}"), job_of("groups: 1"), example_job()):
         variables = variables_of(job)
         assert variables["TORCHINDUCTOR_CACHE_DIR"].startswith("/job/")
         assert variables["TRITON_CACHE_DIR"].startswith("/tmp/")

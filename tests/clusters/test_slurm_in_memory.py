@@ -81,7 +81,7 @@ def test_two_time_limits_and_a_lost_node_change_no_weight(undisturbed, slurm):
     finish(slurm, job)
     assert job.ask("Restarts") == "2"
     # torch creates its cache as soon as an optimizer imports the compiler.
-    assert (slurm.home / f"everstep-{job.id}/compile-cache").is_dir()
+    assert [it.stat().st_mode & 0o777 for it in slurm.home.glob("compile-cache-*")] == [0o700]
     assert_same_weights(slurm.home, undisturbed)
 
 

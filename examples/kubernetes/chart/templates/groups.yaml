@@ -114,12 +114,11 @@ spec:
             {{- end }}
           env:
             {{- include "everstep.variables" . | nindent 12 }}
-            {{- if .Values.nodes }}
             # On a volume, a new pod finds what torch.compile has compiled in the others.
             - {name: TORCHINDUCTOR_CACHE_DIR, value: /job/compile-cache}
             # Triton's cache stays in the pod, since simultaneous compilations can crash on NFS.
             - {name: TRITON_CACHE_DIR, value: /tmp/triton-cache}
-            {{- else }}
+            {{- if not .Values.nodes }}
             - {name: NUM_REPLICA_GROUPS, value: "{{ int .Values.groups }}"}
             - {name: REPLICA_GROUP_ID, value: "{{ $group }}"}
             {{- end }}
