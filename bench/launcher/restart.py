@@ -9,6 +9,7 @@ script, and until the first working allreduce (Gloo) of the restarted workers, o
 of the launcher each time, since both pace restarts that follow one another. Milliseconds, min / median / max.
 Death: a worker of one of three replica groups that holds 4 GB is killed; until a subscriber on this host has the
 notice. Memory: the agent's own and its standbys' with 8 workers, proportional set size, MB. Kills wait for standbys.
+Each launcher has a second row, in which the script first gets a batch from each of four loader workers.
 --example measures only the restart, of a script in examples/restart, until it has resumed and made its first step.
 --spare runs the FSDP2 example on two nodes beside a spare, and kills the second node's launcher and worker. It measures
 until both ranks have resumed and made a step. The nodes are processes on loopback, whose connections close at once.
@@ -17,12 +18,14 @@ until both ranks have resumed and made a step. The nodes are processes on loopba
 import argparse
 import contextlib
 import functools
+import itertools
 import json
 import os
 import platform
 import shutil
 import signal
 import sys
+import textwrap
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -30,14 +33,24 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from workers.figures import spread
-from workers.job import EVERSTEP, Job, JobFailed, Process, Report, free_port
+from workers.job import EVERSTEP, Job, JobFailed, Process, Report, descendants, free_port
 
 QUIET = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "GLOO_SOCKET_IFNAME": "lo"}
 
-SCRIPT = """
-import os, signal, time
+LOADER_WORKERS = (0, 4)
+# The next three scripts run under this main guard.
+HEAD = """
+import os, time
 first_at = time.monotonic()
 import torch
+if __name__ == "__main__":
+    if workers := {workers}:
+        batches = iter(torch.utils.data.DataLoader(range(10**6), num_workers=workers))
+        for _ in range(workers):
+            next(batches)
+"""
+SCRIPT = """
+import signal
 import torch.distributed as dist
 dist.init_process_group("gloo")
 dist.all_reduce(torch.ones(1))
@@ -49,8 +62,7 @@ signal.pause()
 """
 # This runs an example, and reports where SCRIPT does: in step 25, and in the first one after a restart.
 EXAMPLE = """
-import json, os, runpy, signal, sys, time
-first_at = time.monotonic()
+import json, runpy, signal, sys
 from torch.optim.optimizer import register_optimizer_step_post_hook
 steps = iter(range(25 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" else 1, 0, -1))
 def after_step(*_):
@@ -68,8 +80,7 @@ runpy.run_path(os.environ["EXAMPLE"], run_name="__main__")
 """
 # This one reports its first step, and trains on. torch's checkpoint functions step without a learning rate.
 ON_SPARE = """
-import json, os, runpy, sys, time
-first_at = time.monotonic()
+import json, runpy, sys
 from torch.optim.optimizer import register_optimizer_step_post_hook
 said = {}
 def after_step(optimizer, *_):
@@ -112,6 +123,10 @@ def launch(job: Job, command: list[str], script: str, **variables: str) -> Proce
     return job.launch("the launcher", [*command, path], QUIET | variables)
 
 
+def with_loader(script: str, workers: int) -> str:
+    return HEAD.format(workers=workers) + textwrap.indent(script, "    ")
+
+
 def next_reports(job: Job, launcher: Process, count: int) -> list[Report]:
     return [job.next_report(launcher) for _ in range(count)]
 
@@ -132,7 +147,7 @@ def launchers() -> dict[str, list[str]]:
     return found
 
 
-def restart(command: list[str], example: str | None) -> tuple[float, float]:
+def restart(command: list[str], workers: int, example: str | None) -> tuple[float, float]:
     """Milliseconds from the kill to the restarted script's first line, and to its first allreduce."""
     with Job() as job:
         path = Path(__file__).resolve().parents[2] / f"examples/restart/{example}.py"
@@ -140,7 +155,8 @@ def restart(command: list[str], example: str | None) -> tuple[float, float]:
         if example and "everstep.cli" not in command:
             # With the store that torchrun keeps by default, its restarted workers may never meet.
             variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
-        launcher = launch(job, command, EXAMPLE if example else SCRIPT, **variables)
+        script = with_loader(EXAMPLE if example else SCRIPT, workers)
+        launcher = launch(job, command, script, **variables)
         victim = next_reports(job, launcher, 2)[-1]
         if "everstep.cli" in command:
             until_standbys(job, launcher, 2)
@@ -150,7 +166,7 @@ def restart(command: list[str], example: str | None) -> tuple[float, float]:
     return _milliseconds_since(killed_at, again)
 
 
-def restart_on_spare(command: list[str]) -> tuple[float, float]:
+def restart_on_spare(command: list[str], workers: int) -> tuple[float, float]:
     """Milliseconds from the kill of a node to the restarted script's first line, and to its step."""
     rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}"]
     command = [*command[: command.index("--standalone")], "--nnodes", "2", *rendezvous]
@@ -158,14 +174,15 @@ def restart_on_spare(command: list[str]) -> tuple[float, float]:
     variables = {"EXAMPLE": str(Path(__file__).resolve().parents[2] / "examples/restart/fsdp.py")}
     if "everstep.cli" not in command:
         variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+    script = with_loader(ON_SPARE, workers)
     with Job(patience_s=300.0) as job:
-        first = launch(job, command, ON_SPARE, **variables)
+        first = launch(job, command, script, **variables)
         # The first node must be the one that hosts the rendezvous.
         job.pause(SETTLE_S / 3)
-        lost = launch(job, command, ON_SPARE, **variables)
+        lost = launch(job, command, script, **variables)
         job.next_report(first)
         worker = job.next_report(lost)
-        spare = launch(job, command, ON_SPARE, **variables)
+        spare = launch(job, command, script, **variables)
         job.pause(SETTLE_S)
         lost.may_end = True
         killed_at = time.monotonic()
@@ -220,16 +237,17 @@ def notice(held_gb: float) -> float:
             return 1e3 * (time.monotonic() - killed_at)
 
 
-def memory() -> dict[str, float]:
+def memory(workers: int) -> dict[str, float]:
     """MB of the agent and of its standbys beside 8 workers."""
     command = [*launchers()["everstep run"]]
     command[command.index("2")] = "8"
     with Job() as job:
-        launcher = launch(job, command, SCRIPT)
+        launcher = launch(job, command, with_loader(SCRIPT, workers))
         next_reports(job, launcher, 8)
         agent = _pss_mb(launcher.pid)
         until_standbys(job, launcher, 8)
-        return {"agent": agent, "standbys": sum(map(_pss_mb, launcher.standbys()))}
+        pids = [pid for it in launcher.standbys() for pid in {it, *descendants(it)}]
+        return {"agent": agent, "standbys": sum(map(_pss_mb, pids))}
 
 
 def _pss_mb(pid: int) -> float:
@@ -263,7 +281,7 @@ def main() -> None:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")
     goal = "step" if args.example or args.spare else "allreduce"
     measure = restart_on_spare if args.spare else functools.partial(restart, example=args.example)
-    for name, command in launchers().items():
+    for (name, command), workers in itertools.product(launchers().items(), LOADER_WORKERS):
         times = (
             args.times
             if name == "everstep run"
@@ -273,12 +291,13 @@ def main() -> None:
         )
         if not times:
             continue
-        pairs, failed = _repeat(command, times, measure)
+        pairs, failed = _repeat(command, times, functools.partial(measure, workers=workers))
+        row = f"{name}, {workers} loader workers" if workers else name
         first, reduced = (spread([pair[i] for pair in pairs]) for i in (0, 1))
-        result[name] = {"first_line_ms": first, f"{goal}_ms": reduced, "failed": failed}
+        result[row] = {"first_line_ms": first, f"{goal}_ms": reduced, "failed": failed}
         if not args.json:
             print(
-                f"{name:14} kill to first line {_shown(first)}   to first {goal} {_shown(reduced)}"
+                f"{row:31} kill to first line {_shown(first)}   to first {goal} {_shown(reduced)}"
                 + (f"   ({failed} of {times} runs failed)" if failed else "")
             )
     if args.example or args.spare:
@@ -286,7 +305,8 @@ def main() -> None:
             print(json.dumps(result))
         return
     noticed = spread([notice(args.held_gb) for _ in range(args.times)])
-    mb = {name: round(value, 1) for name, value in memory().items()}
+    mb = {name: round(value, 1) for name, value in memory(0).items()}
+    mb["standbys_with_fork_servers"] = round(memory(1)["standbys"], 1)
     result |= {"held_gb": args.held_gb, "notice_ms": noticed, "memory_mb": mb}
     if args.json:
         print(json.dumps(result))
@@ -295,6 +315,7 @@ def main() -> None:
         f"death of a worker that holds {args.held_gb:g} GB to a subscriber's notice {_shown(noticed)}"
     )
     print(f"with 8 workers: agent {mb['agent']:.0f} MB, standbys {mb['standbys']:.0f} MB")
+    print(f"standbys with fork servers {mb['standbys_with_fork_servers']:.0f} MB")
 
 
 if __name__ == "__main__":

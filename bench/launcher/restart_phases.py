@@ -1,6 +1,6 @@
 """Where the time goes between a failure and the next step: `everstep run` beside torchrun, in one run.
 
-    python bench/launcher/restart_phases.py [--kills 5] [--compile] [--own-caches] [CASE ...]
+    python bench/launcher/restart_phases.py [--kills 5] [--compile] [--own-caches] [--loader-workers 0 4] [CASE ...]
 
 It needs transformers and datasets. workers/llama_worker.py trains a Llama of 42 M parameters under FSDP2, on two nodes
 of one rank. It calls restore(), and otherwise loads its own checkpoint. The nodes are processes on loopback. The cases:
@@ -9,7 +9,8 @@ of one rank. It calls restore(), and otherwise loads its own checkpoint. The nod
     worker     a worker is killed under `everstep run`, with default options
     spare      a node is killed under `everstep run`, and a spare replaces it
 
-A phase ends when the slower rank has ended it. The table has medians in seconds. Kills wait for the standbys.
+The phase "load" includes the first batch. A phase ends when the slower rank has ended it. The table has medians in
+seconds. Kills wait for the standbys.
 With --compile the nodes share torch's cache, as in the Slurm and Kubernetes examples, unless --own-caches is given.
 """
 
@@ -39,9 +40,10 @@ STEPS_BEFORE_KILL = {"torchrun": 2, "worker": 7, "spare": 7}
 class Cluster:
     """The launchers of one case. The first two train, and a third is the spare."""
 
-    def __init__(self, job: Job, case: str, args: argparse.Namespace) -> None:
+    def __init__(self, job: Job, case: str, workers: int, args: argparse.Namespace) -> None:
         self._job = job
         self._case = case
+        self._workers = workers
         self._args = args
         self._port = free_port()
         self._numbers = itertools.count()
@@ -90,7 +92,7 @@ class Cluster:
             "--rdzv-id=phases",
         ]
         command += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{self._port}"]
-        command += [f"--rdzv-conf=is_host={int(number == 0)}", str(WORKER)]
+        command += [f"--rdzv-conf=is_host={int(number == 0)}", str(WORKER), str(self._workers)]
         command += ["--compile"] if self._args.compile else []
         cache = self._job.folder / f"cache-{number if self._args.own_caches else 0}"
         variables = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
@@ -126,15 +128,22 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--compile", action="store_true")
     parser.add_argument("--own-caches", action="store_true")
+    parser.add_argument("--loader-workers", type=int, nargs="+", default=[0, 4])
     args = parser.parse_args()
     if not set(args.cases) <= set(CASES):
         parser.error(f"the cases are {', '.join(CASES)}")
 
+    for workers in args.loader_workers:
+        print(f"With {workers} loader workers:")
+        print_table(workers, args)
+
+
+def print_table(workers: int, args: argparse.Namespace) -> None:
     print(f"{'':9}", *(f"{phase:>7}" for phase in PHASES), " until the loop begins")
     medians = {}
     for case in args.cases:
         with Job(patience_s=300.0) as job:
-            cluster = Cluster(job, case, args)
+            cluster = Cluster(job, case, workers, args)
             cluster.start()
             kills = [cluster.kill() for _ in range(args.kills)]
         spans = [[end - begin for begin, end in itertools.pairwise([0.0, *it])] for it in kills]

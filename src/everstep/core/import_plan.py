@@ -56,6 +56,8 @@ class ImportPlan:
     own_modules: tuple[str, ...] = ()
     # The paths and checksums of the user's files. The plan holds only while they are unchanged.
     sources: tuple[tuple[str, int], ...] = ()
+    # The script starts processes through `multiprocessing`'s fork server, as a DataLoader does.
+    uses_fork_server: bool = False
 
     def imports_torch_like(self, other: ImportPlan) -> bool:
         return (
@@ -105,4 +107,5 @@ def common_plan(plans: Sequence[ImportPlan]) -> ImportPlan:
         variables=tuple(sorted({name for plan in plans for name in plan.variables})),
         own_modules=tuple(sorted({name for plan in plans for name in plan.own_modules})),
         sources=tuple(sorted(checksums.items())),
+        uses_fork_server=any(plan.uses_fork_server for plan in plans),
     )

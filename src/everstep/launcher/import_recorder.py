@@ -103,11 +103,18 @@ class ImportRecorder:
         for name in ("torch", COMPILER):
             if name not in sys.modules:
                 after_import(name, self._after_torch)
+        # `multiprocessing` imports this when it first starts a process through the fork server.
+        after_import("multiprocessing.popen_forkserver", self._note_fork_server)
         if self._is_recording:
             sys.meta_path.insert(0, self)
         # In a standby torch may be imported already, and no hook would report that.
         if "torch" in sys.modules:
             self._report(self._plan)
+
+    def _note_fork_server(self, _: ModuleType) -> None:
+        if not self._plan.uses_fork_server:
+            self._plan = replace(self._plan, uses_fork_server=True)
+            self._update({})
 
     # ---- torch
 

@@ -20,6 +20,7 @@ from everstep.core.import_plan import WORKER_PREFIXES, ImportPlan
 from everstep.import_hooks import after_import, before_import
 from everstep.launcher import loaded_modules
 from everstep.launcher.generator_watch import GeneratorWatch
+from everstep.launcher.ready_fork_server import ReadyForkServer
 
 # This function of torch.cuda queues a call until CUDA starts, before there is a context on a GPU.
 _LAZY_CALL = "_lazy_call"
@@ -53,23 +54,31 @@ class Standby:
         self._modified_at: dict[str, int | None] = {}
         # The imports have set these variables. They would have done so in the worker, too.
         self.variables: dict[str, str] = {}
+        self.read_variables: set[str] = set()
         self.patches = loaded_modules.PatchDetector()
+        self.fork_server: ReadyForkServer | None = None
 
     def load(self, preload: Sequence[str]) -> None:
         """Import `preload`, and then the plan's modules.
 
-        Raises ImportError or PreloadRefused for the former.
+        Raises ImportError or PreloadRefused for the former. If the plan needs a `fork_server`, this
+        call also returns in that process.
         """
         self._modified_at = loaded_modules.installed_at()
         self._environ.update(self._plan.allocator)
         before = dict(self._environ)
         self._generators.start()
-        for module in preload:
-            _import(module)
-            if generator := self._generators.changed():
-                raise PreloadRefused(module, _CHANGES_GENERATOR.format(generator))
-        if self._plan.modules:
-            self._import_plan()
+        with _watching_reads(self._environ, self._on_read):
+            for module in preload:
+                _import(module)
+                if generator := self._generators.changed():
+                    raise PreloadRefused(module, _CHANGES_GENERATOR.format(generator))
+                if module == "torch" and self._plan.uses_fork_server and not self.fork_server:
+                    self.fork_server = ReadyForkServer.fork(self._environ)
+                    # A fork seeds the child's module `random` again.
+                    self._generators.start()
+            if self._plan.modules:
+                self._import_plan()
         self.variables = dict(self._environ.items() - before.items())
         own_modules = set(self._plan.own_modules)
         for module, file in loaded_modules.files_by_module().items():
@@ -97,28 +106,29 @@ class Standby:
             why = f"it imports {name}, which the script has or hides itself"
             before_import(name, functools.partial(self._refuse_current_import, why))
         after_import("torch.cuda", self._watch_cuda)
+        # The fork server is such a child. It makes this check for both processes.
         had_children = _has_children()
         handlers = list(logging.root.handlers)
-        with _watching_reads(self._environ, self._on_read):
-            for module in self._plan.modules:
-                self._importing = module
-                try:
-                    _import(module)
-                except ImportError as error:
-                    self._refuse_current_import(str(error))
-                if _has_children() and not had_children:
-                    self._refuse_current_import("it starts a process")
-                if generator := self._generators.changed():
-                    self._refuse_current_import(_CHANGES_GENERATOR.format(generator))
-                if logging.root.handlers != handlers:
-                    # The script's own `logging.basicConfig` would then do nothing.
-                    self._refuse_current_import("it configures logging")
+        for module in self._plan.modules:
+            self._importing = module
+            try:
+                _import(module)
+            except ImportError as error:
+                self._refuse_current_import(str(error))
+            if _has_children() and not had_children:
+                self._refuse_current_import("it starts a process")
+            if generator := self._generators.changed():
+                self._refuse_current_import(_CHANGES_GENERATOR.format(generator))
+            if logging.root.handlers != handlers:
+                # The script's own `logging.basicConfig` would then do nothing.
+                self._refuse_current_import("it configures logging")
         self._importing = ""
 
     def _watch_cuda(self, cuda: ModuleType) -> None:
         getattr(cuda, _LAZY_CALL)(functools.partial(self._refuse_current_import, "it starts CUDA"))
 
     def _on_read(self, name: str) -> None:
+        self.read_variables.add(name)
         if name.startswith(WORKER_PREFIXES) or name in self._plan.variables:
             self._refuse_current_import(f"it reads {name}")
 

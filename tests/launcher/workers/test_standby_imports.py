@@ -91,6 +91,53 @@ def test_a_safe_library_is_imported_in_advance_with_the_allocators_variable(node
         assert node.run() == ("torch transformers", "None large yes")
 
 
+WITH_CHILD = """
+import multiprocessing, os, resource, sys
+was_ready = "transformers" in sys.modules
+import torch, transformers
+
+def work():
+    print(was_ready)
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    print(os.environ["RANK"], os.getenv("MINE"), os.path.basename(os.getcwd()), limit, end=" ")
+    print(os.nice(0), len(os.sched_getaffinity(0)), "mine" in sys.modules, sys.argv, end=" ")
+    print(transformers.seen, os.getenv("OMP_NUM_THREADS"), os.umask(0))
+
+if __name__ == "__main__":
+    os.environ["MINE"] = "set"
+    os.chdir("site-packages")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (777, 777))
+    os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+    multiprocessing.set_forkserver_preload(["__main__", "mine"])
+    {change}
+    child = multiprocessing.Process(target=work)
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "is_ready"),
+    [
+        ("pass", True),
+        ("os.environ['HF_HOME'] = 'read on import'", False),
+        ("os.environ['OMP_NUM_THREADS'] = '3'", False),
+        ("os.umask(0o071)", False),
+        pytest.param("multiprocessing.set_start_method('spawn')", False, marks=pytest.mark.soak),
+    ],
+)
+def test_a_standbys_fork_server_is_used_if_it_can_act_like_a_new_one(
+    node, scripts, change, is_ready
+):
+    node.install("seen = os.getenv('HF_HOME')")
+    scripts.script(WITH_CHILD.format(change=change))
+    was_ready, seen = node.run()
+    assert was_ready == "False"
+    assert seen.startswith("0 set site-packages 777 ")
+    assert node.run(rank="1") == (str(is_ready), f"1{seen[1:]}")
+
+
 def variant(*values):
     return pytest.param(*values, marks=pytest.mark.soak)
 

@@ -10,15 +10,16 @@ False. `imports_torch_like` compares these flags and the allocator's settings. A
 differs in them is unusable, and is discarded at once.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import logging
-import mmap
 import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+
+import psutil
 
 from everstep.core.import_plan import (
     COMPILER,
@@ -298,6 +299,11 @@ def _key_of(environment: Environment) -> _WorkerKey:
 
 
 def _private_bytes(pid: int) -> int:
-    """Return a child's memory without its mapped files, which it shares with the workers."""
-    _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()
-    return (int(resident) - int(shared)) * mmap.PAGESIZE
+    """Return the memory of a standby and its fork server, without their shared mapped files."""
+    total = 0
+    with contextlib.suppress(psutil.NoSuchProcess):
+        standby = psutil.Process(pid)
+        for process in (standby, *standby.children()):
+            memory = process.memory_info()
+            total += memory.rss - memory.shared
+    return total
