@@ -46,7 +46,7 @@ def test_the_lighthouse_takes_torchfts_flags_with_their_units(caplog):
 
 
 def test_a_flag_without_its_unit_is_not_taken_for_milliseconds():
-    assert settings_of("--heartbeat 5").heartbeat_timeout_s == 5
+    assert settings_of("--heartbeat-timeout 5").heartbeat_timeout_s == 5
     with pytest.raises(SystemExit):
         settings_of("--heartbeat_timeout 5")
 

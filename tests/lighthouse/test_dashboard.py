@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from prometheus_client.core import CounterMetricFamily
 
 from everstep.core.messages import Switch
 from everstep.lighthouse.metrics import METRICS
@@ -110,8 +111,8 @@ def test_prometheus_reads_each_groups_figures_whatever_it_is_called() -> None:
         expect(member, Switch)
         code, text = get(running.url + "/metrics")
     assert code == 200
-    assert 'everstep_groups_training{job="job",job_id="job"} 1' in text.splitlines()
-    assert 'everstep_group_up{job="job",job_id="job",group="say \\"a\\""} 1' in text.splitlines()
+    assert 'everstep_groups_training{job="job",job_id="job"} 1.0' in text.splitlines()
+    assert 'everstep_group_up{group="say \\"a\\"",job="job",job_id="job"} 1.0' in text.splitlines()
     names = [line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")]
     assert len(names) == len(set(names))
 
@@ -133,4 +134,4 @@ def test_the_dashboard_and_the_alerts_ask_for_metrics_that_exist() -> None:
         # Prometheus overwrites the label `job`, and takes each fall of a counter for a restart.
         assert not re.search(r"everstep_\w+\{job=|labels\.job |, job\)", file.read_text())
         for name in re.findall(r"(?:rate|increase)\(everstep_(\w+)", file.read_text()):
-            assert METRICS[name][0] == "counter"
+            assert METRICS[name][0] is CounterMetricFamily

@@ -107,7 +107,7 @@ def test_a_problem_shows_everywhere_and_so_do_its_end_and_its_return(
             summary = summary_when(run, lighthouse, lambda it: it["conditions"])
             assert re.fullmatch(f"DEGRADED: (.*speed, )?{event.phrase}", summary["headline"])
             assert re.search(event.logged, of_job(summary, ""))
-            assert f'kind="{event.kind}"}} 1\n' in get(f"{lighthouse.url}/metrics")[1]
+            assert f'kind="{event.kind}"}} 1.0\n' in get(f"{lighthouse.url}/metrics")[1]
             run.until(lambda outage=outage: len(hook.texts(event.cause)) == 2 * outage - 1)
             assert re.search(event.logged, hook.texts(event.cause)[-1])
             assert "healthy" not in of_job(summary, "") + hook.texts(event.cause)[-1]

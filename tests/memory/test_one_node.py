@@ -116,7 +116,7 @@ def test_status_metrics_and_notifications_show_the_checkpoint_and_forgotten_stat
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(f"{lighthouse.url}/metrics") as answer:
             metrics = answer.read().decode()
-        assert re.search(r"everstep_repeated_steps_total\{.*\} 2\n", metrics)
+        assert re.search(r"everstep_repeated_steps_total\{.*\} 2\.0\n", metrics)
         assert re.search(r"everstep_seconds_since_memory_checkpoint\{.*\} \d", metrics)
         agent.kill(signal.SIGTERM)
         agent.wait(DEADLINE_S)

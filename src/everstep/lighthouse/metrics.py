@@ -8,7 +8,12 @@ state, such as `group_up`, since alerts would report them as down.
 """
 
 from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily as Counter
+from prometheus_client.core import GaugeMetricFamily as Gauge
 
 from everstep.core.job_mode import JobMode
 from everstep.core.status.conditions import ConditionKind
@@ -19,61 +24,50 @@ UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
 ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
 
 METRICS = {
-    "job_info": ("gauge", "1 for a job that has not ended. The label `mode` has its mode."),
-    "degraded": ("gauge", "1 while the job is degraded, else 0."),
-    "condition": ("gauge", "1 while a condition of this `kind` is open, else 0."),
-    "training_share": ("gauge", "Fraction of the job's workers that are training."),
-    "lost_seconds": ("gauge", "Without replica groups, the seconds lost to restarts, by phase."),
-    "groups_training": ("gauge", "Replica groups that are training."),
+    "job_info": (Gauge, "1 for a job that has not ended. The label `mode` has its mode."),
+    "degraded": (Gauge, "1 while the job is degraded, else 0."),
+    "condition": (Gauge, "1 while a condition of this `kind` is open, else 0."),
+    "training_share": (Gauge, "Fraction of the job's workers that are training."),
+    "lost_seconds": (Gauge, "Without replica groups, the seconds lost to restarts, by phase."),
+    "groups_training": (Gauge, "Replica groups that are training."),
     "groups_wanted": (
-        "gauge",
+        Gauge,
         "Replica groups that should be training, excluding those that left gracefully.",
     ),
-    "step": ("gauge", "Committed optimizer steps."),
-    "steps_per_second": ("gauge", "Committed steps per second, over the last 15 s."),
-    "seconds_since_step": ("gauge", "Seconds since the last committed step was reported."),
-    "loss": ("gauge", "The latest loss that the script has reported."),
+    "step": (Gauge, "Committed optimizer steps."),
+    "steps_per_second": (Gauge, "Committed steps per second, over the last 15 s."),
+    "seconds_since_step": (Gauge, "Seconds since the last committed step was reported."),
+    "loss": (Gauge, "The latest loss that the script has reported."),
     "goodput": (
-        "gauge",
+        Gauge,
         "Fraction of the time since the first step spent on steps that the job kept.",
     ),
-    "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
-    "seconds_since_memory_checkpoint": ("gauge", "Age of the newest in-memory checkpoint."),
-    "repeated_steps_total": ("counter", "Steps that were repeated after resumes from memory."),
-    "last_repeated_steps": (
-        "gauge",
-        "Steps that were repeated after the latest resume from memory.",
-    ),
-    "failures_total": ("counter", "Group failures since this lighthouse began to serve the job."),
-    "node_failures_total": ("counter", "Failures in which a node was lost."),
-    "spares": ("gauge", "Spare nodes that are available."),
+    "seconds_since_checkpoint": (Gauge, "Age of the newest checkpoint."),
+    "seconds_since_memory_checkpoint": (Gauge, "Age of the newest in-memory checkpoint."),
+    "repeated_steps_total": (Counter, "Steps that were repeated after resumes from memory."),
+    "last_repeated_steps": (Gauge, "Steps that were repeated after the latest resume from memory."),
+    "failures_total": (Counter, "Group failures since this lighthouse began to serve the job."),
+    "node_failures_total": (Counter, "Failures in which a node was lost."),
+    "spares": (Gauge, "Spare nodes that are available."),
     # This falls when a job resumes from a checkpoint, so it is not a counter, despite its name.
-    "seconds_total": ("gauge", "Seconds since the job's first step, by account."),
+    "seconds_total": (Gauge, "Seconds since the job's first step, by account."),
     "voter_leads": (
-        "gauge",
+        Gauge,
         "With failover, 1 for the voting node that runs the lighthouse, and 0 for the others.",
     ),
-    "group_up": ("gauge", "1 while the group trains, else 0."),
-    "group_restarts": ("gauge", "Restarts of the group after failures."),
+    "group_up": (Gauge, "1 while the group trains, else 0."),
+    "group_restarts": (Gauge, "Restarts of the group after failures."),
 }
 
 
-def exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
+def exposition(jobs: Mapping[str, Mapping[str, Any]]) -> bytes:
     """Return the figures in Prometheus' text format. `jobs` is as in /api/v1/status."""
-    samples: dict[str, list[str]] = {name: [] for name in METRICS}
+    families = {name: kind(f"everstep_{name}", text) for name, (kind, text) in METRICS.items()}
     for job_id, job in jobs.items():
         for name, labels, value in _samples(job_id, job):
             if value is not None:
-                label_text = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
-                samples[name].append(f"everstep_{name}{{{label_text}}} {value}")
-    lines = []
-    for name, (kind, text) in METRICS.items():
-        lines += [
-            f"# HELP everstep_{name} {text}",
-            f"# TYPE everstep_{name} {kind}",
-            *samples[name],
-        ]
-    return "\n".join(lines) + "\n"
+                families[name].add_sample(f"everstep_{name}", labels, value)
+    return generate_latest(SimpleNamespace(collect=families.values))
 
 
 def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, str], Any]]:
@@ -135,7 +129,3 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
         group_labels = job_labels | {"group": group["name"]}
         yield "group_up", group_labels, int(group["state"] in UP_STATES)
         yield "group_restarts", group_labels, group["restarts"]
-
-
-def _escaped(text: str) -> str:
-    return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')

@@ -3,6 +3,9 @@
 The agent does this to detect and report a hang. On a signal, faulthandler writes the stacks. Its
 handler is C code, which needs no GIL. The rank's process and its forked children, such as
 DataLoader workers, all append to the file that holds the rank's shared memory (page.py).
+
+psutil shows neither the signal masks nor the states of threads, and it takes several times as long
+to list a node's processes. So this file reads /proc itself.
 """
 
 import contextlib

@@ -401,6 +401,6 @@ def test_the_metrics_show_a_stalled_script_as_down():
         0, NodeReport(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5
     )
     status = job(doors=[]) | {"summary": job_without_manager(registry, WORLD_RUNS)}
-    assert 'everstep_group_up{job="night",job_id="night",group=""} 0' in exposition(
+    assert b'everstep_group_up{group="",job="night",job_id="night"} 0.0' in exposition(
         {"night": status}
     )

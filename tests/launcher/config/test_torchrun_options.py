@@ -68,6 +68,7 @@ def test_they_read_the_same_variables(
         "--nnodes=1:4 --nproc_per_node=gpu --rdzv_backend c10d --rdzv-endpoint h:1 train.py a -- b",
         "-m package.train --lr 1",
         "--stand --rol a x.py",
+        "--log-l a x.py --res --h",
         "-r 3 -t 0:1,1:2 --redirects 1 x.py",
         "-r3 x.py",
         "--no-python ls -l",

@@ -4,6 +4,7 @@ A busy machine may cause an election at any time, so the tests only wait for wha
 """
 
 import contextlib
+import re
 import socket
 import urllib.error
 import urllib.request
@@ -114,7 +115,7 @@ def test_the_metrics_and_the_status_name_the_voters_at_any_proxy(agents):
 
     with party(first.url):
         agents.until_voters(second, [first])
-        wait_until(lambda: f'address="{agents.endpoint}"}} 1' in metrics(), DEADLINE_S)
+        wait_until(lambda: re.search(f'address="{agents.endpoint}".*}} 1', metrics()), DEADLINE_S)
 
 
 def test_bytes_that_are_no_request_disturb_no_proxy(agents):

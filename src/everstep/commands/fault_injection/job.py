@@ -14,6 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from everstep.commands.fault_injection.checker.figures import has_figure
 from everstep.commands.fault_injection.checker.records import (
     Event,
@@ -133,7 +135,7 @@ class Job:
             }
             roles[self.machines.programs[node].pid] = "launcher"
             for pid, role in roles.items():
-                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                with contextlib.suppress(psutil.NoSuchProcess):
                     self.record(Usage(node, pid, role, *usage_of(pid)))
 
     def record_status(self) -> None:

@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+import psutil
+
 from everstep.commands.fault_injection.network import Hosts
 from everstep.commands.fault_injection.private_files import PrivateFiles
 
@@ -101,15 +103,14 @@ class Machines:
         """Return the ids of all processes in this machine's network namespace."""
         namespace = os.stat(self.network.file(name))
         pids = []
-        for entry in filter(str.isdigit, os.listdir("/proc")):
+        for pid in psutil.pids():
             with contextlib.suppress(OSError):
-                if os.path.samestat(os.stat(f"/proc/{entry}/ns/net"), namespace):
-                    pids.append(int(entry))
+                if os.path.samestat(os.stat(f"/proc/{pid}/ns/net"), namespace):
+                    pids.append(pid)
         return pids
 
 
 def usage_of(pid: int) -> tuple[float, int]:
     """Return a process's resident memory in MB, and the number of its descriptors."""
-    resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    megabytes = round(resident_pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1)
-    return megabytes, len(os.listdir(f"/proc/{pid}/fd"))
+    process = psutil.Process(pid)
+    return round(process.memory_info().rss / 1e6, 1), process.num_fds()

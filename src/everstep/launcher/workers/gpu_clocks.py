@@ -1,4 +1,8 @@
-"""Asks nvidia-smi how fast this node's GPUs run, and what throttles them."""
+"""Asks nvidia-smi how fast this node's GPUs run, and what throttles them.
+
+NVIDIA's Python bindings would call the driver within the agent. A faulty GPU can block such a call
+for good, and only a separate process can be given a timeout.
+"""
 
 import subprocess
 

@@ -230,6 +230,8 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def _post(url: str, content: dict[str, Any]) -> None:
+    # aiohttp would ignore a proxy whose address begins with https://, fail on one without a scheme,
+    # and send the default login of ~/.netrc to the webhook.
     parts = urlsplit(url)
     headers = {"Content-Type": "application/json", "User-Agent": "everstep"}
     # urllib does not understand https://user:password@host, so send the credentials as a header.

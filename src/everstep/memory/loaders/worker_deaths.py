@@ -4,12 +4,12 @@ A dead worker also loses the batches that it has finished, so the one that the l
 be innocent. Each worker therefore counts its finished batches in shared memory.
 """
 
-import contextlib
 import multiprocessing
 import os
 import time
 
 from everstep.core.error_kinds import is_from_loaders_worker
+from everstep.monitor.processes import EXITED_STATES, process
 from everstep.torch_private.loader_errors import QuietWorkerDeaths
 
 # A worker that has caused an error of its loader is dead within this time.
@@ -55,9 +55,4 @@ class WorkerCounts:
 
 
 def _is_dead(pid: int) -> bool:
-    with (
-        contextlib.suppress(FileNotFoundError, ProcessLookupError),
-        open(f"/proc/{pid}/stat") as file,
-    ):
-        return file.read().rpartition(")")[2].split()[0] in "ZX"
-    return True
+    return process(pid).state in EXITED_STATES
