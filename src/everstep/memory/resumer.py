@@ -485,7 +485,9 @@ class PendingResume:
             # With other settings or data, the next steps cannot be compared with their first execution.
             session.saver.report(None)
         else:
-            proofs = Proofs(plan, self.wrong, self._script.comparison if self._script else None)
+            script = self._script
+            lost_times = script.found.lost_times if script and script.found else ()
+            proofs = Proofs(plan, self.wrong, script.comparison if script else None, lost_times)
             check = session.checks.compare(self._resumer.parts[0], proofs)
             check.about_other_batches = about_other_batches
             check.note_start(saved.integers, session.integers())

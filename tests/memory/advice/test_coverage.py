@@ -59,7 +59,11 @@ WITHOUT_ROW = {
         "Lower the learning rate",
     ),
     "tests/integrations/other_trainers/ follows it.": ("Pass that {kind} among the objects",),
-    "tests/memory/found/test_jobs.py follows it.": ("To let one begin anew in each job",),
+    "tests/memory/found/test_jobs.py follows it.": (
+        "the learning rate follows the time in",
+        "the learning rate follows the clock",
+        "To let one begin anew in each job",
+    ),
     "tests/memory/test_own_steps.py follows it.": ("Call memory.step() after each update",),
     "Only a checkpoint of release 0.8 leads to the message.": (
         "To change one, set it after memory.restore()",

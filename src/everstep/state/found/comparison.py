@@ -4,7 +4,10 @@ This needs only the script's source, so it also works with `find_state=False`.
 """
 
 import functools
+from collections.abc import Iterable
 
+from everstep.state.found.places import short_name
+from everstep.state.found.record import Path
 from everstep.state.found.rules import Names, Rules
 from everstep.state.found.script import Script, Site
 
@@ -47,8 +50,16 @@ class Comparison:
         return bool(counting - others)
 
     def is_rate_of_job(self) -> bool:
-        """Return whether the script computes a learning rate from the clock or an ignored name."""
-        return self._rules.is_rate_of_job(self._ignored)
+        """Return whether the script computes a learning rate from an ignored name."""
+        return any(map(self._ignored.has, self._rules.inputs_of_rate()))
+
+    def is_rate_timed(self) -> bool:
+        return self._rules.has_clock(self._rules.inputs_of_rate())
+
+    def times_of_rate(self, times: Iterable[Path]) -> list[str]:
+        """Name those of these variables from which the script computes a learning rate."""
+        inputs = {it[-1] for it in self._rules.inputs_of_rate()}
+        return [short_name(it) for it in times if it[-1].rpartition(":")[2] in inputs]
 
     def _sites_of(self, name: str) -> set[Site]:
         chain = tuple(name.split("."))

@@ -115,6 +115,7 @@ class FoundState:
         self._restored: dict[Path, bool] = {}
         self._awaited: list[Entry] = []
         self.missing: list[str] = []
+        self.lost_times: list[Path] = []
         self._changes = search.changes
 
     # ---- following the loop
@@ -233,6 +234,7 @@ class FoundState:
         scopes = {it.rpartition(":")[0].replace("/", ".") for it in variables}
         return Record(
             entries=selection.entries,
+            times=[(it.place.path, it.place.value) for it in selection.times],
             starts={name: it for name, it in self._starts.items() if name in variables},
             modules=sorted(scopes & self.search.script.late_modules),
             at_epoch_start=pack(at_epoch_start) if at_epoch_start else b"",
@@ -300,6 +302,7 @@ class FoundState:
         assert load is not None
         load.finish(state)
         self._put_unchanged()
+        self._put_times()
         self._restored = {
             entry.path: _is_number(state.get(entry.name)) for entry, _ in load.restored
         }
@@ -344,6 +347,18 @@ class FoundState:
                 is_of_job = rules.is_clock(place.site) or rules.is_set_by_signal(place.site)
                 if not is_of_job or place.is_among(self.search.forced):
                     place.put(value)
+
+    def _put_times(self) -> None:
+        """Restore the sums of durations that the script has named in `restore` since the save."""
+        resolver = Resolver(self.search)
+        self.lost_times = []
+        for path, value in self._resume.record.times:
+            if (place := resolver.place_of(path)) is None:
+                continue
+            if place.is_among(self.search.forced):
+                place.put(value)
+            else:
+                self.lost_times.append(path)
 
     def _is_derived(self, entry: Entry) -> bool:
         """Return whether the script has computed this variable from what `restore()` has loaded."""

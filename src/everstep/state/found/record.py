@@ -84,6 +84,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     at_epoch_start: bytes = b""
     # This is a packed list of the path and value of each place that the loop has yet to assign.
     unchanged: bytes = b""
-    # Release 0.10 has stored neither of the following. The loop has imported these modules.
+    # Release 0.10 has stored none of the following. These sums of durations are not among the entries.
+    times: list[tuple[Path, int | float]] = []
+    # The loop has imported these modules.
     modules: list[str] = []
     structure: StructureRecord = StructureRecord()

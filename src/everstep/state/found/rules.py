@@ -228,16 +228,19 @@ class Rules:
                 return True
         return False
 
-    def is_rate_of_job(self, ignored: Names) -> bool:
-        """Return whether the script computes a learning rate from the clock or an ignored name."""
+    def inputs_of_rate(self) -> set[Chain]:
+        """Return the names from which the script computes a learning rate."""
         expressions = [(it.value, it.file) for it in self.in_loop(Site(".lr"))]
         for file in self._script.files:
             calls = source_of(file).calls
             expressions += ((it, file) for it in calls if chain_of(it.func)[-1:] == ("LambdaLR",))
-        return any(
-            ignored.has(chain) or any(self._reads_clock(chain, it) for it in self._script.files)
-            for chain in self.inputs(expressions)
-        )
+        return self.inputs(expressions)
+
+    def has_clock(self, chains: Iterable[Chain]) -> bool:
+        return any(self._reads_clock(chain, it) for chain in chains for it in self._script.files)
+
+    def is_sum_of_times(self, site: Site) -> bool:
+        return self.is_clock(site) and any(it.is_increment for it in self.in_loop(site))
 
     # ---- late objects
 

@@ -48,6 +48,8 @@ class Selection:
     # These are the saved places, and those that the loop assigns but has not changed so far.
     saved: list[Visit] = dataclasses.field(default_factory=list)
     unchanged: list[Visit] = dataclasses.field(default_factory=list)
+    # These are sums of durations. A resume restores one only if `restore` names it.
+    times: list[Visit] = dataclasses.field(default_factory=list)
     # These hold other data than a scalar, which has not changed so far.
     other_unchanged: list[Visit] = dataclasses.field(default_factory=list)
     # These hold late objects that a resume from this save would not have.
@@ -122,6 +124,8 @@ class Selector:
             self._note_unchanged(visit)
             return
         if self._belongs_to_job(visit) or self._is_spent_output(place):
+            if type(value) in (int, float) and self._rules.is_sum_of_times(place.site):
+                self._selection.times.append(visit)
             return
         is_tensor = isinstance(value, torch.Tensor)
         entry = self._entry(
