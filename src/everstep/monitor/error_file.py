@@ -17,6 +17,8 @@ from everstep.settings.worker_environment import error_path
 
 # A longer message or traceback is cut in the middle, so that the agent can read the file.
 TEXT_CHARS_MAX = 200_000
+# These modules raise the errors of the script's dataset again, if that runs in another process.
+_LOADERS = ("torch.utils.data.", "torchdata.")
 
 
 def write_error(error: BaseException | None, trace: TracebackType | None) -> None:
@@ -70,22 +72,28 @@ def exit_at_once(error: BaseException, code: int) -> NoReturn:
 def shown_frames(error: BaseException, trace: TracebackType | None) -> TracebackType | None:
     """Return the part of the traceback that helps the user.
 
-    A ConfigError says what to change in the script, so Everstep's own frames are omitted.
+    Everstep's own frames are omitted up to the last frame of the script or of a data loader, since
+    they have only called that code. The later ones stay, since the error may be ours. A ConfigError
+    says what to change in the script, so it has none of them.
     """
+    from everstep.core.hangs.stacks import is_library
     from everstep.errors import ConfigError
 
-    if not isinstance(error, ConfigError):
-        return trace
-    entries = []
+    entries: list[TracebackType] = []
     while trace is not None:
-        module = str(trace.tb_frame.f_globals.get("__name__"))
-        if not module.startswith("everstep."):
-            entries.append(trace)
+        is_of_script = not is_library(trace.tb_frame.f_code.co_filename)
+        entries.append(trace)
+        if is_of_script or _module_of(trace).startswith(_LOADERS) or isinstance(error, ConfigError):
+            entries = [it for it in entries if not _module_of(it).startswith("everstep.")]
         trace = trace.tb_next
     shown = None
     for entry in reversed(entries):
         shown = TracebackType(shown, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
     return shown
+
+
+def _module_of(trace: TracebackType) -> str:
+    return str(trace.tb_frame.f_globals.get("__name__"))
 
 
 def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) -> None:

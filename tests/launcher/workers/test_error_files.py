@@ -3,11 +3,15 @@
 import os
 import subprocess
 import sys
+import traceback
+from pathlib import Path
 
 import pytest
 
+import everstep as es
 from everstep.core.error_kinds import ErrorKind
 from everstep.launcher.workers.report import read_error
+from everstep.monitor.error_file import shown_frames
 
 WRITTEN_BY_US = """
 from everstep.monitor.error_file import write_error
@@ -62,3 +66,19 @@ def test_a_worker_classifies_its_own_exception(source, kind, tmp_path):
 )
 def test_the_agent_classifies_the_file_of_torchs_record(source, kind, tmp_path):
     assert kind_in_file(WRITTEN_BY_TORCH, source, tmp_path) is kind
+
+
+def test_a_traceback_has_our_frames_only_if_the_error_may_be_ours():
+    class Broken:
+        def __getitem__(self, index):
+            raise ValueError("a bad sample")
+
+    def files_of(call):
+        with pytest.raises((ValueError, TypeError)) as raised:
+            call()
+        frames = traceback.extract_tb(shown_frames(raised.value, raised.tb))
+        return {Path(it.filename).name for it in frames}
+
+    memory = es.MemoryCheckpointer({"progress": {}})
+    assert files_of(lambda: list(memory.enumerate(Broken()))) == {Path(__file__).name}
+    assert "checkpointer.py" in files_of(lambda: memory.enumerate([], start="one"))
