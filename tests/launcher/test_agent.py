@@ -200,8 +200,9 @@ def drain(number, _):
 for number in (signal.SIGTERM, signal.SIGINT):
     signal.signal(number, drain)
 print("ready", flush=True)
+# If a signal arrives during that print, Python runs its handler only after the next sleep.
 while True:
-    time.sleep(60)
+    time.sleep(0.05)
 """
 
 
@@ -387,7 +388,7 @@ def test_only_the_replica_group_that_failed_starts_again_and_operators_read_what
 
 
 ON_A_TERMINAL = r"""
-import os, signal, sys
+import os, signal, sys, time
 def end(*_):
     os.write(2, b"the driver gave up\n")
     os.kill(os.getpid(), signal.SIGSEGV)
@@ -397,7 +398,7 @@ for part in 1, 2:
     print(f"\r{part} of 2", end="", file=sys.stderr)
 print("\n\x1b[1mwaits\x1b[0m", os.getpid(), flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.05)
 """
 
 

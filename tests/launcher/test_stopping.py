@@ -118,7 +118,8 @@ def save(*_):
     os._exit(0)
 signal.signal(signal.SIGHUP, save)
 print("up", flush=True)
-signal.pause()
+while True:
+    time.sleep(0.05)
 """
     agent = start_agent(
         spawn, tmp_path, "--no-standby", script(tmp_path, source), str(tmp_path / "slow disk")
