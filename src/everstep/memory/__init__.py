@@ -30,6 +30,8 @@ They use these:
     stop_signal.py      turns the agent's signals into a stop
     broken_weights.py   ends a training whose weights are NaN, or differ between the ranks
     script_state.py     connects the search for the script's variables (state/found/) with a session
+    setup_files.py      saves the files that the setup overwrites and the loop writes
+    text_files.py       finds the script's open objects for those files
     live_state.py       the script's objects (state/objects.py) with their unused gradients
     optimizer_steps.py  notices optimizer steps, and gradients that no step has used yet
     other_optimizers.py follows those that the script has made later

@@ -437,6 +437,7 @@ class PendingResume:
     def load(self, without: Collection[object] = (), *, has_all_variables: bool = False) -> None:
         """Load the objects, except for those in `without`, which the caller restores itself."""
         self._resumer.note_use()
+        self._stage.files.restore(self._saved.files, self._session.step)
         self._loader.load(without, self._script, has_all_variables=has_all_variables)
 
     def complete(
@@ -524,6 +525,7 @@ class PendingResume:
         stage = self._stage
         stage.skips.show_no_data()
         self._resumer.note_use()
+        stage.files.restore(self._saved.files, self._session.step)
         self._loader.load(without, self._script, is_final=True, read_changes=read_changes)
         set_states(self._session.objects.generators(), stage.sizes.resume(self._saved))
         stage.saved = None

@@ -8,6 +8,7 @@ from everstep.memory.resizing.resize import RankRecord
 from everstep.memory.resuming.schedule_resume import ScheduleRecord
 from everstep.memory.resuming.script_edits import ScriptSetup
 from everstep.memory.resuming.succession import SuccessionRecord
+from everstep.memory.setup_files import FilesRecord
 from everstep.memory.skipping.skips import SavedSkips
 from everstep.state.batch_checksum import UNKNOWN
 from everstep.state.found.record import Record
@@ -36,8 +37,9 @@ class Saved(RankRecord, frozen=True, kw_only=True):
     succession: SuccessionRecord | None = None
     skips: SavedSkips | None = None
     finite_names: int | None = None
-    # Releases before 0.11 have not recorded this.
+    # Releases before 0.11 have not recorded these.
     began_infinite: list[str] = msgspec.field(default_factory=list)
+    files: FilesRecord | None = None
 
     def schedule_record(self) -> ScheduleRecord | None:
         if self.schedule is None and self.setup is not None:

@@ -16,6 +16,7 @@ from everstep.memory.resizing.sizes import Sizes
 from everstep.memory.resuming.schedule_resume import ScheduleResume
 from everstep.memory.resuming.succession import Succession
 from everstep.memory.saved import Saved
+from everstep.memory.setup_files import SetupFiles
 from everstep.memory.skipping.skips import Skips
 from everstep.monitor.progress_file import ProgressFile
 
@@ -42,6 +43,7 @@ class Stage:
         self.schedule = ScheduleResume(agent, options, self.sizes, peers.world_size)
         self.succession = Succession(agent, peers, options, choice)
         self.skips = Skips(agent, self.progress, options, choice, peers.rank)
+        self.files = SetupFiles(agent, options.directory, peers.rank)
         self.at_finish = contextlib.ExitStack()
 
     def any_rank(self, flag: bool) -> bool:
