@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg
 
-from everstep.core.rendezvous.node_messages import RoundInfo
+from everstep.core.rendezvous.node_messages import RoundInfo, Seed
 from everstep.core.types import RendezvousRound
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.workers.memory_server import MemoryServer
@@ -39,7 +39,7 @@ def train(server, rank, barrier, *, last_step, **options):
     """Run one attempt. Return its first step, and the CPU time at the start of each step."""
     server.note_waiting()
     round_ = RoundInfo(RendezvousRound(0, ""), rank, dist.get_world_size(), store="")
-    server.prepare(round_, lambda: "127.0.0.1", is_restart=False)
+    server.prepare(round_, Seed(), lambda: "127.0.0.1", is_restart=False)
     os.environ.update(server.variables())
     model = torch.nn.ParameterList([torch.full((ELEMENTS,), rank * 100.0)])
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)

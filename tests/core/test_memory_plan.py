@@ -14,6 +14,8 @@ from everstep.core.memory.plan import (
 )
 
 RESTART = {
+    "starts_again": False,
+    "warns_of_other_values": False,
     "script_start": ScriptStart.UNCHANGED,
     "is_setup_unchanged": True,
     "applies_edits": False,
@@ -73,6 +75,16 @@ TABLE = {
         NEXT_JOB | {"is_stage_complete": True},
         OF_NEXT_JOB | {"refuses_no_step": False, "refuses_other_loop": True},
     ),
+    "the next job with other draws": (NEXT_JOB | {"has_other_draws": True}, OF_NEXT_JOB),
+    "the next job with other values from other draws": (
+        NEXT_JOB | {"has_other_draws": True, "has_other_values": True},
+        OF_NEXT_JOB | {"starts_again": True},
+    ),
+    "other values from the same draws": (
+        {"has_other_values": True},
+        {"warns_of_other_values": True},
+    ),
+    "other values in an edited file": (EDITED | {"has_other_values": True}, OF_EDITED),
     "a complete stage of an edited file": (EDITED | {"is_stage_complete": True}, OF_EDITED),
     "a rollback": (
         NEXT_JOB | {"is_rolled_back": True},

@@ -6,7 +6,7 @@ import os
 from everstep.core.memory.choice import Choice
 from everstep.core.memory.messages import BeginGeneration, CommitCheckpoint, Keep
 from everstep.core.memory.parts import CheckpointId, PartId
-from everstep.core.rendezvous.node_messages import RoundInfo
+from everstep.core.rendezvous.node_messages import RoundInfo, Seed
 from everstep.core.types import RendezvousRound
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.workers.memory_server import MemoryServer
@@ -27,7 +27,7 @@ class Agent:
 
     def _start_workers(self):
         round_ = RoundInfo(RendezvousRound(0, ""), 0, 1, store="")
-        self.server.prepare(round_, lambda: "127.0.0.1", is_restart=self.generation > 0)
+        self.server.prepare(round_, Seed(), lambda: "127.0.0.1", is_restart=self.generation > 0)
         self.generation += 1
 
     def restart(self):

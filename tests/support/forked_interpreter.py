@@ -48,6 +48,8 @@ READ_EARLY = ("PYTHON", "LD_", "LANG", "LC_", "TZ", "MALLOC_", "OMP_", "MKL_", "
 # ...except for these.
 APPLIED_AFTER_FORK = ("OMP_NUM_THREADS", "TORCH_CPP_LOG_LEVEL", "PYTHONUNBUFFERED")
 READ_LATE = ("PYTHONPATH", "TORCH_NCCL_", "TORCH_FR_", "TORCH_DISABLE_SHARE_", *APPLIED_AFTER_FORK)
+# An agent sets this for its workers, and the server's own seed serves the same purpose.
+HASH_SEED = ("PYTHONHASHSEED", "0")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE, resource.RLIMIT_AS)
 SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGQUIT)
 
@@ -159,7 +161,7 @@ def _needs_new_interpreter(arguments: Sequence[str], environment: Mapping[str, s
     is_script = program.endswith(".py") and os.path.isfile(program)
     if program not in ("-c", "-m") and not is_script:
         return True
-    changed = {name for name, _ in environment.items() ^ os.environ.items()}
+    changed = {name for name, _ in (environment.items() ^ os.environ.items()) - {HASH_SEED}}
     if any(name.startswith(READ_EARLY) and not name.startswith(READ_LATE) for name in changed):
         return True
     return any(map(_replaces_imported_module, [_first_path(arguments), *_python_path(environment)]))

@@ -269,13 +269,19 @@ class Resumer:
         step = 0 if stage.saved is None else self.saved_step
         session = MemorySession(stage, loader, script, step, self._replicas.finish)
 
+        self._restore_splits(session)
+        stage.start.compare(
+            objects, stage.saved.start if stage.saved else None, is_resuming=bool(stage.saved)
+        )
         resume = None
         if stage.saved is not None:
             facts = self._facts(stage.saved, session, bounds, starts_later=starts_later)
             resume = PendingResume(self, session, stage.saved, facts, bounds, are_objects_restored)
             loader.edits.has_own_resume = not resume.plan.is_setup_unchanged
+        stage.start.settle(resume.plan if resume else None)
+        if resume and resume.plan.refuses_other_split and (names := session.splits.unrestorable):
+            resume.wrong.refuse(_LOST_SPLIT.format(", ".join(names)))
         session.watch()
-        self._restore_splits(session, resume)
         self.session = session
         if resume is None:
             session.start_anew(bounds.steps_before or 0)
@@ -346,9 +352,11 @@ class Resumer:
             is_stage_complete=choice.is_stage_complete,
             is_last_save=saved.is_last,
             has_got_further=choice.reached > self.saved_step,
+            has_other_draws=stage.start.has_other_draws,
+            has_other_values=stage.start.has_other_values,
         )
 
-    def _restore_splits(self, session: MemorySession, resume: PendingResume | None) -> None:
+    def _restore_splits(self, session: MemorySession) -> None:
         stage = self.stage
 
         def common(own: Checksums) -> Checksums:
@@ -360,8 +368,6 @@ class Resumer:
 
         if names := session.splits.begin(stage.saved.splits if stage.saved else (), common):
             stage.agent.tell(messages.LogOnce(_OTHER_SPLIT.format(", ".join(names))))
-        if resume and resume.plan.refuses_other_split and (names := session.splits.unrestorable):
-            resume.wrong.refuse(_LOST_SPLIT.format(", ".join(names)))
 
     def note_use(self) -> None:
         """Note that this stage is about to load or train the objects."""

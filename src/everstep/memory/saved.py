@@ -5,6 +5,7 @@ import msgspec
 from everstep.memory.checks.step_check import Integers
 from everstep.memory.loaders.splits import Split
 from everstep.memory.resizing.resize import RankRecord
+from everstep.memory.resuming.same_start import StartRecord
 from everstep.memory.resuming.schedule_resume import ScheduleRecord
 from everstep.memory.resuming.script_edits import ScriptSetup
 from everstep.memory.resuming.succession import SuccessionRecord
@@ -40,6 +41,7 @@ class Saved(RankRecord, frozen=True, kw_only=True):
     # Releases before 0.11 have not recorded these.
     began_infinite: list[str] = msgspec.field(default_factory=list)
     files: FilesRecord | None = None
+    start: StartRecord | None = None
 
     def schedule_record(self) -> ScheduleRecord | None:
         if self.schedule is None and self.setup is not None:

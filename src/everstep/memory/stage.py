@@ -13,6 +13,7 @@ from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.options import Options
 from everstep.memory.resizing.sizes import Sizes
+from everstep.memory.resuming.same_start import SameStart
 from everstep.memory.resuming.schedule_resume import ScheduleResume
 from everstep.memory.resuming.succession import Succession
 from everstep.memory.saved import Saved
@@ -43,6 +44,7 @@ class Stage:
         self.schedule = ScheduleResume(agent, options, self.sizes, peers.world_size)
         self.succession = Succession(agent, peers, options, choice)
         self.skips = Skips(agent, self.progress, options, choice, peers.rank)
+        self.start = SameStart(agent, peers, options)
         self.files = SetupFiles(agent, options.directory, peers.rank)
         self.at_finish = contextlib.ExitStack()
 

@@ -8,7 +8,7 @@ core/hangs/ explains intervals and their limits.
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
                      step_hook.py, flight_recorder.py, sampler.py, sampled_thread.py, sampled_gpu.py,
                      parent_death.py, fork_server.py, fork_server_setup.py, calls.py,
-                     script_import.py, file_writes.py
+                     script_import.py, file_writes.py, start_seed.py
     between them     page.py, events.py, agent_notes.py, steps_file.py, life_mutex.py
     in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py,
                      step_probe.py, collective_probe.py, sampler_probe.py, activity.py, tcp_traffic.py

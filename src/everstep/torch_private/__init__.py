@@ -60,7 +60,7 @@ They are text in code that must not import torch, and so cannot import this fold
     _dump_fr_trace_json                     monitor/flight_recorder.py
     _dump_nccl_trace_json                   monitor/flight_recorder.py
     _dynamo                                 core/import_plan.py
-    _lazy_call                              launcher/standby.py
+    _lazy_call                              launcher/standby.py, monitor/start_seed.py
     _engine_run_backward, _run_ddp_forward  core/hangs/stacks.py
 """
 

@@ -41,6 +41,7 @@ UNTOLD = (
     "detail",
     "reason",
     "step_times",
+    "seed",
 )
 
 

@@ -65,6 +65,7 @@ WITHOUT_ROW = {
         "To let one begin anew in each job",
     ),
     "tests/memory/test_own_steps.py follows it.": ("Call memory.step() after each update",),
+    "tests/memory/test_same_start.py follows it.": ("seed their generator",),
     "Only a checkpoint of release 0.8 leads to the message.": (
         "To change one, set it after memory.restore()",
         "as with setdefault()",

@@ -103,10 +103,19 @@ class ResumeFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_last_save: bool = False
     # This job has completed a later step.
     has_got_further: bool = False
+    # The setup may have drawn random numbers from another seed than the training's.
+    has_other_draws: bool = False
+    # It has made an array, a tensor or a list differently, and no checkpoint restores that.
+    has_other_values: bool = False
 
 
 class ResumePlan(msgspec.Struct, frozen=True, kw_only=True):
     """What a resume does."""
+
+    # The workers start once more with the training's seed, before they load anything.
+    starts_again: bool
+    # Nothing explains the setup's other values, so they may come from a generator of their own.
+    warns_of_other_values: bool
 
     # The loaders seek from this.
     script_start: ScriptStart
@@ -157,7 +166,11 @@ def plan_resume(facts: ResumeFacts) -> ResumePlan:
     elif facts.has_other_counters:
         script_start = ScriptStart.OWN_RESUME
 
+    are_values_explained = facts.has_other_draws or facts.has_other_command or facts.starts_later
+
     return ResumePlan(
+        starts_again=facts.has_other_values and facts.has_other_draws,
+        warns_of_other_values=facts.has_other_values and not are_values_explained,
         script_start=script_start,
         is_setup_unchanged=facts.was_restored or not facts.starts_later,
         applies_edits=facts.is_other_job or facts.has_other_ranks,

@@ -29,6 +29,7 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     RoundComplete,
     RoundInfo,
+    Seed,
     WorkerRanks,
 )
 from everstep.core.rendezvous.ranks import worker_ranks
@@ -68,6 +69,7 @@ class CurrentRound:
         self._next_machine_by_rank: dict[int, str] = {}
         # How often the workers were restarted after failures: the highest count of any node.
         self._restarts = 0
+        self._seed = Seed()
         # How many nodes wait for the next round, as last told to this round's nodes (NodesWaiting).
         self.announced_waiting = 0
         # The ranks whose nodes have come back to the round that was restored last.
@@ -98,6 +100,7 @@ class CurrentRound:
         machines = [node.spec.machine_name for node in in_rank_order]
         self._next_machine_by_rank = dict(enumerate([*machines[1:], machines[0]]))
         self._restarts = max(node.restarts for node in in_rank_order)
+        self._seed = max(node.seed for node in in_rank_order)
         for node in in_rank_order:
             node.health = NodeHealth.HEALTHY
         self.announced_waiting = 0
@@ -208,7 +211,7 @@ class CurrentRound:
         info = RoundInfo(
             self.id, rank, self.size, self._store_address, self._restarts, workers, next_machine
         )
-        return RoundComplete(info, self.step_times)
+        return RoundComplete(info, self.step_times, self._seed)
 
     def status(self, waiting: int) -> dict[str, object]:
         """Return the round's part of the status, with the number of nodes that are `waiting`."""

@@ -15,6 +15,7 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     RankPolicy,
     RoundInfo,
+    Seed,
 )
 from everstep.core.types import REPLICA_ID_CHARS_MAX, WORKERS_MAX
 
@@ -64,6 +65,8 @@ class Node(msgspec.Struct, kw_only=True):
     link: int | None
     # The group's workers were restarted this often, as far as this node knows.
     restarts: int = 0
+    # The node has proposed this for the next round.
+    seed: Seed = Seed()
     health: NodeHealth = NodeHealth.HEALTHY
     last_seen_at: float = 0.0
     # The node is sent to no other group before this instant.
