@@ -150,7 +150,7 @@ class Job:
             steps = [r.step for r in self.reports if r.pid == pid and r.committed]
             assert steps == list(range(steps[0], steps[-1] + 1))
         excused = self._victims | self._evicted
-        # The others do not wait for a newcomer whose first step is slow (rule G3b).
+        # The others do not wait for a newcomer whose first step is slow (rule G9).
         firsts = {report.pid: report for report in reversed(self.reports)}.values()
         left_behind = [report for report in firsts if report.is_evicted]
         aborted = [r for r in self.reports if not r.committed and r not in left_behind]

@@ -71,7 +71,7 @@ def test_a_compiled_model_trains_through_a_kill_and_the_rejoin(spawn, tmp_path):
         job.until_whole()
         job.kill(group=1)
         job.until_whole()
-        # The other group does not wait while this one compiles (rule G3b).
+        # The other group does not wait while this one compiles (rule G9).
         job.excuse(group=1)
 
 

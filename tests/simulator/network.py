@@ -284,7 +284,7 @@ class Collectives:
         """`member` died, or aborted this quorum: what it has not completed ends; the others may or may not notice."""
         self._departed.setdefault(quorum_key, {})[member] = None
         for operation in list(self._operations.get(quorum_key, {}).values()):
-            # A result that is there already may still reach the thread that waits for it, after the freeze (L7).
+            # A result that is there already may still reach the thread that waits for it, after the freeze (L8).
             if operation.result is None or self._rng.random() < 0.5:
                 was_under_way = operation.waiting.pop(member, None) is not None
                 if was_under_way and operation.is_kernel:

@@ -189,7 +189,7 @@ class Trainer(Party):
             raise Violation(collectives.mixed)
 
     def _confirms(self, kind: str) -> bool:
-        """T2a: gradients, and any kernel's result, count once every member has said that it holds them."""
+        """T5: gradients, and any kernel's result, count once every member has said that it holds them."""
         return True
 
     def _report_failure(self, quorum: Quorum, kind: str, outcome: NoAnswer | None) -> None:
@@ -517,7 +517,7 @@ class Trainer(Party):
             if self._computed_for == replica.attempt_id:
                 raise Violation(f"R7 {self.name} serves its state in the middle of a step")
             if self._world.script.has_epochs and self._optimizer_index:
-                raise Violation(f"T4d {self.name} serves its state in the middle of an epoch")
+                raise Violation(f"T11 {self.name} serves its state in the middle of an epoch")
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)

@@ -2,7 +2,7 @@
 
 Messages wait in its sockets meanwhile. If it acted on its deadlines before reading them, it would
 blame the groups for its own pause, and evict those that have answered in time. So the deadlines
-are extended first (rule G1c of docs/internals/protocol.md). The failure detector extends its own.
+are extended first (rule G4 of docs/internals/protocol.md). The failure detector extends its own.
 """
 
 import math

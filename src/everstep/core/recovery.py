@@ -8,7 +8,7 @@ A joiner that catches up takes part in steps while it still fetches the state (m
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
 position in the quorum.
 
-If the joiners are many and the holders few, the state spreads as a tree (rule T1a). Each member
+If the joiners are many and the holders few, the state spreads as a tree (rule T2). Each member
 serves FAN_OUT joiners. A joiner that serves is a *relay*, and passes each chunk on as it arrives.
 With one holder and six joiners:
 

@@ -1,7 +1,7 @@
 """Decides whose weights are right when the members' weights differ.
 
 The workers ask this after the checksums in a step's vote have disagreed, to find the groups that
-have drifted (rule T4c of docs/internals/protocol.md). A rank here is a group's index in the quorum.
+have drifted (rule T9 of docs/internals/protocol.md). A rank here is a group's index in the quorum.
 
 A *newcomer* has lately copied its weights from members that were there before it. All other members
 are *veterans*. A newcomer's script may lack state that the others' have, and several newcomers then

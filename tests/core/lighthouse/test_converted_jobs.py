@@ -1,4 +1,4 @@
-"""A converted job of the previous release is refused by name (G13)."""
+"""A converted job of the previous release is refused by name (G19)."""
 
 import msgspec
 import pytest

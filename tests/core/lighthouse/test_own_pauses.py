@@ -1,4 +1,4 @@
-"""A lighthouse that has been paused (Ctrl-Z, a paused machine) gives all time to be heard (G1c)."""
+"""A lighthouse that has been paused (Ctrl-Z, a paused machine) gives all time to be heard (G4)."""
 
 import dataclasses
 

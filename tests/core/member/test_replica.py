@@ -1,4 +1,4 @@
-"""A member's training thread, rule by rule (T1 to T5 of the design); what has no place changes nothing."""
+"""A member's training thread, rule by rule (T1 to T14 of the design); what has no place changes nothing."""
 
 import copy
 
@@ -127,7 +127,7 @@ def test_t1_who_was_given_fewer_results_has_received_the_missing_ones_when_the_b
     assert replica.units == 2
 
 
-def test_t2_a_unit_is_given_once_and_in_order() -> None:
+def test_t4_a_unit_is_given_once_and_in_order() -> None:
     replica = settled()
     assert not told(replica, UnitReduced(FIRST.id, 1))
     for unit in range(2):
@@ -138,28 +138,28 @@ def test_t2_a_unit_is_given_once_and_in_order() -> None:
     assert replica.next_move(at_vote=True) == Vote(FIRST)
 
 
-def test_t2_a_decided_attempt_takes_its_units_with_it() -> None:
+def test_t4_a_decided_attempt_takes_its_units_with_it() -> None:
     for is_ok in (True, False):
         replica = voting()
         replica.tell(VoteEnded(FIRST.id, is_ok, FIRST.id, FIRST.id))
         assert replica.units == 0
 
 
-def test_t3_the_lineage_entry_is_fixed_at_the_vote() -> None:
+def test_t6_the_lineage_entry_is_fixed_at_the_vote() -> None:
     assert reduced().tag is None
     tag = voting().tag
     assert tag is not None
     assert (tag.step, tag.attempt, tag.quorum_id, tag.contributors) == (1, 0, FIRST.id, 2)
 
 
-def test_t3_the_vote_carries_the_highest_proposal_or_the_quorum_itself() -> None:
+def test_t6_the_vote_carries_the_highest_proposal_or_the_quorum_itself() -> None:
     assert reduced().cast_vote(OK) == VoteCast(FIRST.id, True, FIRST.id)
     replica = reduced()
     replica.tell(proposal(WITHOUT_A), proposal(GROWN))
     assert replica.cast_vote(OK) == VoteCast(FIRST.id, True, WITHOUT_A.id)
 
 
-def test_t3_a_vote_never_changes() -> None:
+def test_t6_a_vote_never_changes() -> None:
     replica = voting()
     replica.tell(
         Notice(ROUND),
@@ -169,14 +169,14 @@ def test_t3_a_vote_never_changes() -> None:
     assert replica.cast_vote(NO) == VoteCast(LATER.id, True, LATER.id)
 
 
-def test_t3_below_min_replicas_it_does_not_vote_ok() -> None:
+def test_t6_below_min_replicas_it_does_not_vote_ok() -> None:
     replica = reduced(min_replicas=3)
     assert isinstance(replica.next_move(at_vote=True), Wait)
     replica.tell(proposal(GROWN))
     assert replica.next_move(at_vote=True) == Vote(FIRST, must_be_no=True)
 
 
-def test_t4_a_vote_of_all_commits() -> None:
+def test_t7_a_vote_of_all_commits() -> None:
     replica = voting()
     tag = replica.tag
     assert tag is not None
@@ -190,7 +190,7 @@ def test_t4_a_vote_of_all_commits() -> None:
     )
 
 
-def test_t4_a_no_ends_the_attempt() -> None:
+def test_t7_a_no_ends_the_attempt() -> None:
     replica = voting()
     replica.tell(VoteEnded(FIRST.id, False, FIRST.id, FIRST.id))
     assert (replica.step, replica.attempt, replica.phase, replica.tag) == (
@@ -202,7 +202,7 @@ def test_t4_a_no_ends_the_attempt() -> None:
 
 
 @pytest.mark.parametrize("is_ok", [True, False])
-def test_t4_a_proposal_that_all_voted_for_is_adopted_whatever_the_vote_says(is_ok: bool) -> None:
+def test_t7_a_proposal_that_all_voted_for_is_adopted_whatever_the_vote_says(is_ok: bool) -> None:
     replica = reduced()
     replica.tell(proposal(GROWN))
     replica.cast_vote(OK if is_ok else NO)
@@ -215,7 +215,7 @@ def test_t4_a_proposal_that_all_voted_for_is_adopted_whatever_the_vote_says(is_o
     assert not replica.is_settled
 
 
-def test_t4_nothing_is_adopted_unless_all_voted_for_the_same() -> None:
+def test_t7_nothing_is_adopted_unless_all_voted_for_the_same() -> None:
     replica = reduced()
     replica.tell(proposal(GROWN))
     replica.cast_vote(OK)
@@ -223,7 +223,7 @@ def test_t4_nothing_is_adopted_unless_all_voted_for_the_same() -> None:
     assert replica.quorum == FIRST
 
 
-def test_t4_who_is_not_in_the_adopted_quorum_leaves() -> None:
+def test_t7_who_is_not_in_the_adopted_quorum_leaves() -> None:
     replica = reduced()
     replica.tell(proposal(WITHOUT_A))
     replica.cast_vote(OK)
@@ -233,7 +233,7 @@ def test_t4_who_is_not_in_the_adopted_quorum_leaves() -> None:
     assert replica.departure.has_left
 
 
-def test_t5_a_failed_collective_is_reported_with_the_peer_and_again_while_nothing_happens() -> None:
+def test_t14_a_failed_collective_is_reported_with_the_peer_and_again_while_nothing_happens() -> None:
     replica = reduced()
     assert sent(replica.tell(CollectiveFailed(FIRST.id, 1, "reset"))) == [
         Failed(FIRST.id, B, "reset")
@@ -244,7 +244,7 @@ def test_t5_a_failed_collective_is_reported_with_the_peer_and_again_while_nothin
     assert [m.quorum_id for m in again] == [FIRST.id]
 
 
-def test_t5_a_failure_of_an_older_quorum_or_of_no_peer_of_ours_names_nobody() -> None:
+def test_t14_a_failure_of_an_older_quorum_or_of_no_peer_of_ours_names_nobody() -> None:
     replica = settled()
     assert not told(replica, CollectiveFailed(QuorumId(1, 0), 1, "late"))
     assert sent(replica.tell(CollectiveFailed(FIRST.id, 7, "reset"))) == [

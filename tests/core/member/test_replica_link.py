@@ -1,4 +1,4 @@
-"""A member's link thread, rule by rule (L1 to L7 of the design)."""
+"""A member's link thread, rule by rule (L1 to L8 of the design)."""
 
 from collections.abc import Callable
 
@@ -214,7 +214,7 @@ def test_l5_other_refusals_end_it() -> None:
     assert replica.departure.refusal is not None
 
 
-def test_l6_hello_says_everything_each_time_the_link_comes_up() -> None:
+def test_l7_hello_says_everything_each_time_the_link_comes_up() -> None:
     replica = voting()
     replica.tell(LinkDown())
     (hello,) = sent(replica.tell(LinkUp()))
@@ -223,14 +223,14 @@ def test_l6_hello_says_everything_each_time_the_link_comes_up() -> None:
     assert (hello.record_id, hello.nonce) == ("lh", "n")
 
 
-def test_l6_one_hello_a_link() -> None:
+def test_l7_one_hello_a_link() -> None:
     replica = Driver()
     assert sent(replica.tell(LinkUp())) == []
     assert len(sent(replica.tell(ReadyToJoin()))) == 1
     assert sent(replica.tell(ReadyToJoin())) == []
 
 
-def test_l6_without_the_state_it_leaves_its_group_first() -> None:
+def test_l7_without_the_state_it_leaves_its_group_first() -> None:
     replica = joined()
     replica.tell(Switch(FIRST.id, full_list(FIRST)), LinkDown())
     effects = replica.tell(LinkUp())
@@ -254,7 +254,7 @@ def test_l6_without_the_state_it_leaves_its_group_first() -> None:
     ids=lambda event: type(event).__name__,
 )
 @pytest.mark.parametrize("make", [settled, reduced, voting])
-def test_l7_after_a_freeze_a_late_result_changes_nothing(
+def test_l8_after_a_freeze_a_late_result_changes_nothing(
     make: Callable[[], Driver], late: ReplicaEvent
 ) -> None:
     replica = make()

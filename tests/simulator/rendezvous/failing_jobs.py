@@ -1,4 +1,4 @@
-"""Jobs whose scripts raise (G17): real members, restart machines and lighthouse, in one world.
+"""Jobs whose scripts raise (G30): real members, restart machines and lighthouse, in one world.
 
 A *story* says what a group raises, and when. Times are scaled down, so that an outage of ten
 timeouts takes a moment. The invariant is that no job is ended whose sound groups could train.
@@ -214,7 +214,7 @@ class FailingJob(World):
         story = self.story
         is_main_sound = not story.main or story.main in story.sound
         if len(story.sound) >= story.min_replicas and is_main_sound:
-            raise Violation(f"G17 the job is ended, and {story.sound} could train: {incident.text}")
+            raise Violation(f"G30 the job is ended, and {story.sound} could train: {incident.text}")
 
     def play(self):
         """Return the nodes' exit codes, which are {0} if the job has come to its last step."""
@@ -227,5 +227,5 @@ class FailingJob(World):
             return have_ended or any(it.replica.step >= LAST_STEP for it in self.living())
 
         if not self._run_until(is_over, ENDS_WITHIN_S):
-            raise Violation("G17 the job neither trains nor ends")
+            raise Violation("G30 the job neither trains nor ends")
         return {node.code or 0 for node in self.nodes.values()}

@@ -1,4 +1,4 @@
-"""The end of a job (G15): the real lighthouse and restart machines, with a model of the workers.
+"""The end of a job (G28): the real lighthouse and restart machines, with a model of the workers.
 
 The story begins when the last step has committed. Group 0 has the main rank, which saves in its last
 iteration, and then exports the model. Group 1 keeps the final state. Messages are delayed, and links
@@ -165,9 +165,9 @@ class Node:
         is_first = self._has_trained and start.attempt_number == 1
         job.has_joined[self] = is_first or start.rerun is not Rerun.NO
         if job.is_exported and start.rerun is not Rerun.NO:
-            raise Violation("G15 the main rank has finished, and runs again")
+            raise Violation("G28 the main rank has finished, and runs again")
         if job.has_refused and start.rerun is not Rerun.NO:
-            raise Violation("G15 a script has exited on purpose, and runs again")
+            raise Violation("G28 a script has exited on purpose, and runs again")
         if not job.has_joined[self]:
             # This worker loads for a while, and then finds no job to join.
             self._notes, self._steps = [ScriptNote(is_too_late=True)] * job.workers, 0
@@ -305,7 +305,7 @@ class JobEnd:
 
     def check_exit(self, node):
         if node.code == 0 and (not self.is_exported or self.is_last_save_missing):
-            raise Violation(f"G15 node {node.group} exits with 0, and the work is not done")
+            raise Violation(f"G28 node {node.group} exits with 0, and the work is not done")
 
     def run(self):
         """Return the exit codes of the nodes that were not lost, by their groups."""
@@ -317,7 +317,7 @@ class JobEnd:
             due = [timer for timer in timers if timer[0] is not None]
             at, action = min(due, key=lambda timer: timer[0], default=(ENDS_WITHIN_S, None))
             if at >= ENDS_WITHIN_S:
-                raise Violation("G15 the job does not end")
+                raise Violation("G28 the job does not end")
             self.now = max(self.now + 1e-9, at)
             action()
         return [node.code for node in self.nodes.values() if not node.is_lost]

@@ -45,7 +45,7 @@ from tests.simulator.process import Process
 
 
 class CommitsOnItsOwnVote(Replica):
-    """T4 without the others' votes."""
+    """T7 without the others' votes."""
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         if isinstance(event, VoteEnded):
@@ -54,7 +54,7 @@ class CommitsOnItsOwnVote(Replica):
 
 
 class AdoptsOnMinAlone(Replica):
-    """T4 without MIN == MAX."""
+    """T7 without MIN == MAX."""
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         if isinstance(event, VoteEnded):
@@ -70,14 +70,14 @@ class AdoptsOnMaxAlone(Replica):
 
 
 class TakesLateResults(Replica):
-    """L7 dropped: what completes after the freeze counts."""
+    """L8 dropped: what completes after the freeze counts."""
 
     def _is_live(self, quorum_id: QuorumId) -> bool:
         return self.is_settled and self.quorum is not None and quorum_id == self.quorum.id
 
 
 class ChangesItsVote(Replica):
-    """T3 without the promise."""
+    """T6 without the promise."""
 
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
         self.vote = None
@@ -85,7 +85,7 @@ class ChangesItsVote(Replica):
 
 
 class LetsJoinersInAtEveryStep(Replica):
-    """T4b dropped: a fresh process begins its iteration in the middle of the others'."""
+    """T10 dropped: a fresh process begins its iteration in the middle of the others'."""
 
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
         return super().cast_vote(msgspec.structs.replace(ballot, ends_iteration=True))
@@ -102,14 +102,14 @@ class DoesNotFreeze(Replica):
 
 
 class HidesThatItIsUnsettled(Replica):
-    """L6 without `is_unsettled`: nobody unfreezes who lost its Grant."""
+    """L7 without `is_unsettled`: nobody unfreezes who lost its Grant."""
 
     def report(self) -> Report:
         return msgspec.structs.replace(super().report(), is_unsettled=False)
 
 
 class AdoptsInSilence(Replica):
-    """T4 without Adopted."""
+    """T7 without Adopted."""
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         return [
@@ -283,7 +283,7 @@ class JournalsAfterwards(LighthouseMachine):
 
 
 class ActsOtherwise(LighthouseMachine):
-    """G3 with another action."""
+    """G7 with another action."""
 
     replaced: Action
     by: Action
@@ -350,7 +350,7 @@ class _TakesEvictedBack(Admission):
 
 
 class TakesEvictedBackAsSurvivors(SabotagedLighthouse):
-    """G7 dropped: whoever still holds state counts as a survivor."""
+    """G15 dropped: whoever still holds state counts as a survivor."""
 
     admission_type = _TakesEvictedBack
 
@@ -380,7 +380,7 @@ class _DoesNotHoldBack(FailureRounds):
 
 
 class GrantsToLeaversAlone(SabotagedLighthouse):
-    """G3 without its rule for leavers."""
+    """G7 without its rule for leavers."""
 
     changes_type = _DoesNotHoldBack
 
@@ -391,7 +391,7 @@ class _ProposesOnce(Proposer):
 
 
 class SendsAProposalOnlyOnce(SabotagedLighthouse):
-    """G6 without the proposal for who comes back."""
+    """G14 without the proposal for who comes back."""
 
     proposer_type = _ProposesOnce
 
@@ -425,7 +425,7 @@ class _TakesTheUnconnectedForDead(HistoryStart):
 
 
 class TakesTheUnconnectedForDead(SabotagedLighthouse):
-    """G8: who cannot be heard may train on."""
+    """G21: who cannot be heard may train on."""
 
     history_start_type = _TakesTheUnconnectedForDead
 
@@ -436,7 +436,7 @@ class _EvictsNobody(BrokenPaths):
 
 
 class ToleratesBrokenPaths(SabotagedLighthouse):
-    """Rounds without end, and no step (rule G3a)."""
+    """Rounds without end, and no step (rule G8)."""
 
     paths_type = _EvictsNobody
 

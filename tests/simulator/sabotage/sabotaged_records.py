@@ -16,7 +16,7 @@ from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
 
 class TakesARestartForProof(LighthouseMachine):
-    """G10 without gaps: the record counts as knowing every id below its newest."""
+    """G23 without gaps: the record counts as knowing every id below its newest."""
 
     def start(self, now: float) -> list[Effect]:
         self._state.quorums.gaps = ()
@@ -24,7 +24,7 @@ class TakesARestartForProof(LighthouseMachine):
 
 
 class ForgetsTheGapsOfEarlierStarts(LighthouseMachine):
-    """G10 with the gap of this start alone: a second restart makes an old record look new."""
+    """G23 with the gap of this start alone: a second restart makes an old record look new."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class _EvictsForTheDead(Strangers):
 
 
 class EvictsForTheDead(SabotagedLighthouse):
-    """G10: who was evicted gives way although nobody lives who continued."""
+    """G23: who was evicted gives way although nobody lives who continued."""
 
     strangers_type = _EvictsForTheDead
 
@@ -59,7 +59,7 @@ class _BelievesTheEnd(Strangers):
 
 
 class BelievesTheEnd(SabotagedLighthouse):
-    """G10: a record of a job that had ended, or was abandoned, ends any later one of that name."""
+    """G23: a record of a job that had ended, or was abandoned, ends any later one of that name."""
 
     strangers_type = _BelievesTheEnd
 
@@ -72,7 +72,7 @@ class _AlwaysTrustsRecord(Strangers):
 
 
 class AlwaysTrustsRecord(SabotagedLighthouse):
-    """G11 dropped: the record is acted on, though a Hello has proved it old."""
+    """G24 dropped: the record is acted on, though a Hello has proved it old."""
 
     strangers_type = _AlwaysTrustsRecord
 
@@ -83,7 +83,7 @@ class _OverwritesConflictingState(Strangers):
 
 
 class OverwritesConflictingState(SabotagedLighthouse):
-    """G12 dropped: the served state wins over any other."""
+    """G25 dropped: the served state wins over any other."""
 
     strangers_type = _OverwritesConflictingState
 
@@ -102,7 +102,7 @@ class _BeginsBesideTheMissed(HistoryStart):
 
 
 class BeginsBesideTheMissed(SabotagedLighthouse):
-    """G8: only a stranger that is asking just now keeps a history from beginning."""
+    """G21: only a stranger that is asking just now keeps a history from beginning."""
 
     history_start_type = _BeginsBesideTheMissed
 
@@ -116,7 +116,7 @@ class _WritesOnlyTheProposal(Proposer):
 
 
 class WritesOnlyTheProposal(SabotagedLighthouse):
-    """G4: the record does not say that a quorum that grew has become real."""
+    """G12: the record does not say that a quorum that grew has become real."""
 
     proposer_type = _WritesOnlyTheProposal
 
@@ -130,7 +130,7 @@ class _ChecksBeforeItLearns(Admission):
 
 
 class ChecksBeforeItLearns(SabotagedLighthouse):
-    """G4: a member that was late is taken for the joiner that the record has it for."""
+    """G12: a member that was late is taken for the joiner that the record has it for."""
 
     admission_type = _ChecksBeforeItLearns
 

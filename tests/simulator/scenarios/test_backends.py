@@ -39,7 +39,7 @@ class MixedWorld(World):
     def joined(self, party: Trainer, quorum: Quorum) -> None:
         names = [member.store for member in quorum.members]
         if len({backend_of(name) for name in names}) > 1:
-            raise Violation(f"G13a the quorum of {names} has two backends")
+            raise Violation(f"G20 the quorum of {names} has two backends")
         super().joined(party, quorum)
 
     def left(self, process: Process) -> None:
@@ -71,4 +71,4 @@ class IgnoresBackends(SabotagedLighthouse):
 
 
 def test_a_lighthouse_without_the_rule_is_caught() -> None:
-    assert any("G13a" in outcome(seed, IgnoresBackends).result for seed in SEEDS)
+    assert any("G20" in outcome(seed, IgnoresBackends).result for seed in SEEDS)

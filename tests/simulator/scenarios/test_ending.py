@@ -1,4 +1,4 @@
-"""Every script counts its own steps, as `for step in range(STEPS)` does (rules G14 and T6).
+"""Every script counts its own steps, as `for step in range(STEPS)` does (rules G27 and T13).
 
 E1: a group ends with the job only if it has rejoined after a failure, and every older member of its
 last step has finished after that step.

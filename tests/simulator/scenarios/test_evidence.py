@@ -1,4 +1,4 @@
-"""What shows a suspect's death is never forgotten, so no job waits for ever for the dead (G1b)."""
+"""What shows a suspect's death is never forgotten, so no job waits for ever for the dead (G3)."""
 
 import dataclasses
 

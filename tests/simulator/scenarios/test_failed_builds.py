@@ -1,4 +1,4 @@
-"""A group with which no process group can be built stays out for growing pauses (rule G3c)."""
+"""A group with which no process group can be built stays out for growing pauses (rule G10)."""
 
 import math
 

@@ -231,7 +231,7 @@ def test_drawn_failures_of_nodes_and_networks_lose_nothing(seeds):
         world = FailoverWorld(seed, groups=3 + seed % 3, skew=2.0 if seed % 4 else 1.0)
         outcome = world.run()
         assert outcome.is_ok, outcome
-        # A group that was evicted while it was cut off may outlive every member (rule G8).
+        # A group that was evicted while it was cut off may outlive every member (rule G21).
         has_lost_history = any(log.event == "history lost" for log in world.lighthouse.logs)
         may_have_two_states = has_lost_history or "force-lead" in world.operator.did
         assert may_have_two_states or not has_had_two_states(world), outcome

@@ -1,6 +1,6 @@
 """What is different on GPUs.
 
-One member's abort may end the others' reductions normally, with rubbish (rule T2a). And the weights
+One member's abort may end the others' reductions normally, with rubbish (rule T5). And the weights
 are compared in full before the members change.
 """
 

@@ -1,6 +1,6 @@
 """A script may write to the buffer of its averaged gradients, so no member gets them from another.
 
-They count only once every member has confirmed that it holds them (rule T2a).
+They count only once every member has confirmed that it holds them (rule T5).
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""A history begins only from a state that is known to be the right one (G8a)."""
+"""A history begins only from a state that is known to be the right one (G22)."""
 
 import dataclasses
 

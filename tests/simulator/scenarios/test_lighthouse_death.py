@@ -44,7 +44,7 @@ def test_a_lighthouse_that_is_stopped_for_ten_seconds_evicts_nobody() -> None:
 
 
 class CountsItsOwnPause(LighthouseMachine):
-    """G1c dropped: the deadline of a round passes while the answers wait to be read."""
+    """G4 dropped: the deadline of a round passes while the answers wait to be read."""
 
     def _extend_deadlines_if_paused(self, now):
         pass
@@ -106,7 +106,7 @@ def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, re
 
 
 class IgnoresALostProposal(LighthouseMachine):
-    """G4 without the round: a member waits in a quorum that the lighthouse does not know."""
+    """G12 without the round: a member waits in a quorum that the lighthouse does not know."""
 
     def _is_lost_proposal(self, quorum_id):
         return False

@@ -41,7 +41,7 @@ class MixedWorld(World):
     def joined(self, party: Trainer, quorum: Quorum) -> None:
         names = [member.store for member in quorum.members]
         if len({release_of(name) for name in names}) > 1:
-            raise Violation(f"G13 the quorum of {names} has two releases")
+            raise Violation(f"G19 the quorum of {names} has two releases")
         super().joined(party, quorum)
 
 
@@ -81,4 +81,4 @@ def test_no_quorum_has_two_releases_in_many_schedules() -> None:
 
 @pytest.mark.parametrize("sabotaged", [ProposesAnyRelease, StartsWithEverybody])
 def test_a_lighthouse_without_the_rule_is_caught(sabotaged: type[LighthouseMachine]) -> None:
-    assert any("G13" in outcome(seed, sabotaged).result for seed in SEEDS)
+    assert any("G19" in outcome(seed, sabotaged).result for seed in SEEDS)

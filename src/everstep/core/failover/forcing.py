@@ -1,4 +1,4 @@
-"""When and how an agent forces the lead of a Raft cluster (V10 of docs/internals/protocol.md).
+"""When and how an agent forces the lead of a Raft cluster (V8 of docs/internals/protocol.md).
 
 Once half of the voters are dead, no election can succeed. One agent then *forces the lead*: it
 makes itself the only voter, in a term that every agent of the old cluster will follow.

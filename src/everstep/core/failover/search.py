@@ -1,7 +1,7 @@
 """Decides when an agent whose search turned up no Raft cluster may create one.
 
 With failover, a starting agent first asks all known addresses whether its job is already running. A
-second cluster would mean a second lighthouse (rule V7 of docs/internals/protocol.md).
+second cluster would mean a second lighthouse (rule V9 of docs/internals/protocol.md).
 """
 
 from collections.abc import Collection, Sequence

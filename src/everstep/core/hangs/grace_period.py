@@ -1,7 +1,7 @@
 """The time that a stuck group has to wake up, after the others have continued without it.
 
 To continue without a group costs little, since it catches up. To kill it destroys what its script
-was doing, such as an upload. So the kill comes much later (rule G7c of docs/internals/protocol.md).
+was doing, such as an upload. So the kill comes much later (rule G18 of docs/internals/protocol.md).
 
 The lighthouse grants the grace period with the eviction, and the group itself keeps the time. So a
 hung process also ends if the lighthouse dies meanwhile, or the others finish the job.

@@ -2,7 +2,7 @@
 
 Hello introduces a replica group on a link (a connection), and comes from its rank 0. A
 process without state becomes a joiner, which waits to enter the quorum. A member that reconnects
-keeps its place, unless it was evicted meanwhile. This is rule G6 of docs/internals/protocol.md.
+keeps its place, unless it was evicted meanwhile. This is rule G14 of docs/internals/protocol.md.
 
 A Hello passes three checks, in this order: that its settings fit the job, that its state may be
 admitted (strangers.py), and that no other live process uses its replica_id.

@@ -5,7 +5,7 @@ lighthouse.py passes it on. The member is then noted in JobState's `leaving`, an
 the members adopt a proposal without it (proposals.py).
 
 The job would end with its last members, so they may first wait for a successor: a new group that
-copies their state (handover.py). This file sets how long they wait for one to connect (rule G5 of
+copies their state (handover.py). This file sets how long they wait for one to connect (rule G13 of
 docs/internals/protocol.md).
 """
 

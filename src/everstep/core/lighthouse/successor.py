@@ -1,6 +1,6 @@
 """The lighthouse's state machine under failover, where an agent takes over from a dead lighthouse.
 
-It stops waiting for absent members sooner than the plain LighthouseMachine (rule V8 of
+It stops waiting for absent members sooner than the plain LighthouseMachine (rule V7 of
 docs/internals/protocol.md).
 
 A plain lighthouse that restarts waits long for the members in its journal, since it cannot know

@@ -2,7 +2,7 @@
 
 Begin with replica.py. leader.py and follower.py extend it for groups of several ranks.
 
-Labels such as T1, L7 and P3 name rules in docs/internals/protocol.md. T rules run on the training
+Labels such as T1, L8 and P3 name rules in docs/internals/protocol.md. T rules run on the training
 thread, L rules on the link thread, and P rules concern learners.
 
 - A *move* is what the machine tells the training thread to do next. By an *event* the process tells

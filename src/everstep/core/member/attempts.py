@@ -62,7 +62,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     is_asked: bool = False
     # Some group of the quorum has rejoined after a failure.
     has_rejoined_members: bool = False
-    # All members have asked for a vote at the top of the script's loop, to let joiners in (T4b).
+    # All members have asked for a vote at the top of the script's loop, to let joiners in (T10).
     is_entry_vote_due: bool = False
 
     @property

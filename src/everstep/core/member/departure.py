@@ -25,7 +25,7 @@ class Departure:
     # This process has connected after the other groups had finished the job.
     is_too_late: bool = False
     # A group that has rejoined after a failure may still be in its loop when the others finish the
-    # job. The lighthouse then relieves the group, which leaves instead of voting (T6).
+    # job. The lighthouse then relieves the group, which leaves instead of voting (T13).
     is_relieved: bool = False
     # The script may count its steps by itself, and so run past the job's end
     # (replica_groups/engine/loop/own_count.py).

@@ -115,9 +115,9 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     stage: CatchUpStage = CatchUpStage.FULL
     # A group that has not joined yet wants to read this rank's state.
     is_asked: bool = False
-    # The script names the places where others may join, and none follows this step (T4d).
+    # The script names the places where others may join, and none follows this step (T11).
     holds_joiners: bool = False
-    # The script's iteration continues after this step, and the job should not end before it (T4e).
+    # The script's iteration continues after this step, and the job should not end before it (T12).
     holds_end: bool = False
 
 

@@ -23,9 +23,9 @@ class Proposals:
 
     _by_id: dict[QuorumId, Quorum] = dataclasses.field(default_factory=dict)
     # For how many steps the member has put off a proposal with joiners, because its script was in
-    # the middle of an iteration (T4b).
+    # the middle of an iteration (T10).
     joiners_waited_steps: int = 0
-    # Whether any ballot has put off joiners, so that they may have to wait for hours (T4d).
+    # Whether any ballot has put off joiners, so that they may have to wait for hours (T11).
     may_hold_joiners: bool = False
 
     def __bool__(self) -> bool:
@@ -69,11 +69,11 @@ class Proposals:
           waits until one of them has become a full member (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
-          proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
+          proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T10).
         - The proposal has joiners, and the ballot has `holds_joiners`, as between two
-          boundaries of `manager.steps()`. This wait has no limit (T4d).
+          boundaries of `manager.steps()`. This wait has no limit (T11).
         - The proposal ends the job, and `holds_end` defers that until the iteration is over. The
-          members' grace for leaving limits this wait (T4e).
+          members' grace for leaving limits this wait (T12).
         """
         if ballot.holds_joiners:
             self.may_hold_joiners = True
@@ -95,7 +95,7 @@ class Proposals:
         return quorum.id
 
     def agreed_in(self, ended: VoteEnded, quorum: Quorum) -> Quorum | None:
-        """Return the proposal that all members of `quorum` have voted for, or None (T4)."""
+        """Return the proposal that all members of `quorum` have voted for, or None (T7)."""
         # `lowest` and `highest` are the oldest and the newest quorum id that any member voted for.
         # They are equal if all members want the same next quorum.
         if ended.lowest != ended.highest or ended.lowest <= quorum.id:

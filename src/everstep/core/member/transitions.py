@@ -14,9 +14,9 @@ class Transition(enum.Enum):
     """A transition between the phases of a step. Its value says when, and by which rule."""
 
     STATE_TAKEN = "T1, L4: a member without state enters a quorum, or has recovered the state"
-    VOTE_CAST = "T3: the vote is issued, and is a promise from here on"
-    COMMITTED = "T4: everybody voted ok; L2: COMMIT, or the others committed already (late commit)"
-    ABORTED = "T4: somebody voted no; L2: ABORT, or the others aborted already (late abort)"
+    VOTE_CAST = "T6: the vote is issued, and is a promise from here on"
+    COMMITTED = "T7: everybody voted ok; L2: COMMIT, or the others committed already (late commit)"
+    ABORTED = "T7: somebody voted no; L2: ABORT, or the others aborted already (late abort)"
     CONTINUED = (
         "L2: CONTINUE; what the script was given stands, and so does the vote, "
         "which is cast again in the new quorum"

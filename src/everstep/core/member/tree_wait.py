@@ -1,4 +1,4 @@
-"""Lets the recovery of many groups survive a failure (rule T1b of docs/internals/protocol.md).
+"""Lets the recovery of many groups survive a failure (rule T3 of docs/internals/protocol.md).
 
 If the joiners are too many for the members to serve, they relay the state to each other in a
 *tree*. The members pause until all transfers have ended.

@@ -31,7 +31,7 @@ from everstep.core.types import REPLICA_ID_CHARS_MAX, Log
 
 _CONTINUED_WITHOUT = "the others continued without this node, because it was unresponsive"
 # The loss of contact to a node excuses failures of workers for this many timeouts of a node. That
-# covers the wait for the node, and the job's own wait for its groups after an outage (rule G1b).
+# covers the wait for the node, and the job's own wait for its groups after an outage (rule G3).
 EXCUSE_TIMEOUTS = 3
 
 

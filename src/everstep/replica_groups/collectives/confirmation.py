@@ -1,4 +1,4 @@
-"""Decides when the result of an operation on GPUs counts (rule T2a in docs/internals/protocol.md).
+"""Decides when the result of an operation on GPUs counts (rule T5 in docs/internals/protocol.md).
 
 A kernel that NCCL aborts stops waiting for data, but keeps signalling its neighbours. Their
 kernels then end normally, with stale bytes in the result, and report no error. So the end of a

@@ -1,4 +1,4 @@
-"""Rule G3 against a slow, obvious version, written from the design's table and not from the code."""
+"""Rule G7 against a slow, obvious version, written from the design's table and not from the code."""
 
 import itertools
 

@@ -98,7 +98,7 @@ def dies_as_ordered(manager, group, folder, groups, device="cpu"):
         result = optimizer.step()
         reach("update")
         if result.is_left_out and group == groups - 1:
-            # The others do not wait for a newcomer that a busy machine has held up (rule G3b).
+            # The others do not wait for a newcomer that a busy machine has held up (rule G9).
             continue
         assert result, result.why
         net.assert_gradients_of(mean_input(step, result.participants))

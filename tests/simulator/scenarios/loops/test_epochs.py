@@ -1,4 +1,4 @@
-"""A script lets groups in only at the top of an epoch (T4d), and has a timeout of its own (G3d)."""
+"""A script lets groups in only at the top of an epoch (T11), and has a timeout of its own (G11)."""
 
 import msgspec
 import pytest
@@ -14,7 +14,7 @@ from tests.simulator.world import World
 
 
 class HoldsOnlyForAWhile(Patient):
-    """T4d dropped: an epoch counts as a long iteration."""
+    """T11 dropped: an epoch counts as a long iteration."""
 
     def cast_vote(self, ballot):
         is_top = not ballot.holds_joiners
@@ -53,14 +53,14 @@ def test_a_joiner_is_held_for_an_hour_and_enters_at_the_top():
 def test_with_the_limit_of_iterations_it_would_enter_within_the_epoch():
     job = Job(HoldsOnlyForAWhile)
     job.replace_g2()
-    with pytest.raises(Violation, match="T4d"):
+    with pytest.raises(Violation, match="T11"):
         job.step_of_entry()
 
 
 def test_a_loop_machine_that_admits_at_any_step_is_caught():
     job = Job(loop=AdmitsAtAnyStep)
     job.replace_g2()
-    with pytest.raises(Violation, match="T4d"):
+    with pytest.raises(Violation, match="T11"):
         job.step_of_entry()
 
 
@@ -101,7 +101,7 @@ def test_a_stop_ends_the_job_within_a_step_and_lets_no_held_joiner_in():
 
 
 class StopsAnywhere(Patient):
-    """T4e dropped."""
+    """T12 dropped."""
 
     def cast_vote(self, ballot):
         return super().cast_vote(msgspec.structs.replace(ballot, holds_end=False))

@@ -1,4 +1,4 @@
-"""A node exits with 0 only if the code after the loop has run (G15)."""
+"""A node exits with 0 only if the code after the loop has run (G28)."""
 
 import itertools
 
@@ -92,7 +92,7 @@ def miss_the_failure(story, *lighthouse_type, restarts=False):
         found = job.run()
         reasons = {node.why_job_failed for node in job.nodes.values()}
         if found != codes or len(reasons) > 1 or job.now > 120.0:
-            raise Violation(f"G15 after {job.now:.0f} s the nodes exit with {found}: {reasons}")
+            raise Violation(f"G28 after {job.now:.0f} s the nodes exit with {found}: {reasons}")
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def fail_before_the_main_rank_joins(*lighthouse_type):
         job = JobEnd(seed, endings, *lighthouse_type)
         assert job.run() == [1, 1, 1]
         if "lacks a variable" not in job.nodes["0"].why_job_failed or job.now > 120.0:
-            raise Violation(f"G15 the reruns took {job.now:.0f} s: {job.log[-1]}")
+            raise Violation(f"G28 the reruns took {job.now:.0f} s: {job.log[-1]}")
 
 
 def test_a_rerun_that_fails_before_the_main_rank_has_joined_is_the_last():

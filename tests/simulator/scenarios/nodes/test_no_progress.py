@@ -1,4 +1,4 @@
-"""A job that can train is never ended, and one that cannot ends with a code that says why (G17)."""
+"""A job that can train is never ended, and one that cannot ends with a code that says why (G30)."""
 
 import dataclasses
 

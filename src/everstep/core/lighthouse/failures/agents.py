@@ -1,4 +1,4 @@
-"""Acts on what agents report about members' processes (rule G1a of docs/internals/protocol.md).
+"""Acts on what agents report about members' processes (rule G2 of docs/internals/protocol.md).
 
 An agent starts the workers of its node, and helps the lighthouse to tell who has failed:
 
@@ -269,7 +269,7 @@ class Agents:
         return self._stuck.check(peer, assumed, now)
 
     def _is_frozen(self, peer: Peer, silent_s: float, now: float) -> bool:
-        """Return whether a silent member holds up a round that no other member can end (G1d)."""
+        """Return whether a silent member holds up a round that no other member can end (G5)."""
         round_ = self._state.suspicions.round
         if round_ is None or peer.member in round_.reports or peer.heartbeat.section:
             return False

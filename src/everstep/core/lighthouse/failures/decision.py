@@ -1,4 +1,4 @@
-"""Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
+"""Decides whether a failure round is complete, and what happens to the interrupted step (rule G7).
 
 In a failure round the lighthouse collects a report from every member but the suspects.
 `count_round` returns Pending, Lost or Won.
@@ -101,7 +101,7 @@ def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: Round
     Suppose that the quorum is A and B, and the proposal is A alone. Both vote for it. A sees the
     vote end, adopts the proposal and trains on, but its link to the lighthouse is down. B does not
     see the vote end, and is the only one to answer the round. A Grant to B would leave the job with
-    two quorums that train separately (rule G3 of docs/internals/protocol.md).
+    two quorums that train separately (rule G7 of docs/internals/protocol.md).
 
     That cannot have happened in any of these cases:
 

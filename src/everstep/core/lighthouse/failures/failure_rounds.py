@@ -7,7 +7,7 @@
 3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
 
 A *suspect* is a member that seems to have failed, but is not evicted yet. The *known members* are
-those of the current quorum and of its proposals. These are rules G1 to G3 of
+those of the current quorum and of its proposals. These are rules G1 to G11 of
 docs/internals/protocol.md.
 """
 
@@ -118,7 +118,7 @@ class FailureRounds:
         """Act on more evidence against a member that is a suspect already."""
         state = self._state
         self._revise_cause(suspect, cause)
-        # A round waits for a suspect only if all members have fallen silent together (rule G1b).
+        # A round waits for a suspect only if all members have fallen silent together (rule G3).
         # Evidence that the suspect will not reconnect ends that wait.
         if state.suspicions.round is None or suspect not in state.suspicions.round.unanswered:
             return []
@@ -128,7 +128,7 @@ class FailureRounds:
         return self.try_grant(now)
 
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
-        """Keep the stronger of a suspect's two causes (rule G1b).
+        """Keep the stronger of a suspect's two causes (rule G3).
 
         Most evidence comes only once. Suppose that a member is suspected for its silence, and then
         its agent reports its death. If that report were dropped, the member would still count as
@@ -140,7 +140,7 @@ class FailureRounds:
         if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
             self._state.suspicions.suspect(suspect, cause)
 
-    # ---- the Notice and its answers (G1, G2)
+    # ---- the Notice and its answers (G1, G6)
 
     def open_round(
         self,
@@ -212,7 +212,7 @@ class FailureRounds:
     def await_others_after_outage(
         self, member: MemberId, now: float, *, has_new_link: bool
     ) -> list[Effect]:
-        """If all members were lost and `member` is the first back, wait for the others (G1b).
+        """If all members were lost and `member` is the first back, wait for the others (G3).
 
         After a network outage, that member must not get a Grant that evicts all the others. Call
         this while it is still a suspect.
@@ -308,7 +308,7 @@ class FailureRounds:
             return []
         return [m for m in may_reconnect(state) if m != member]
 
-    # ---- the decision (G3)
+    # ---- the decision (G7)
 
     def try_grant(self, now: float) -> list[Effect]:
         """Decide the open round if no answer is missing, or tell the members why it has to wait."""

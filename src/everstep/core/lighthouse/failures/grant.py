@@ -1,10 +1,10 @@
-"""Closes a failure round that has been decided (rules G3 and G7 of docs/internals/protocol.md).
+"""Closes a failure round that has been decided (rules G7 and G15 of docs/internals/protocol.md).
 
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
 there are *survivors*, the members that continue. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
 is *excluded*. The exception is joiners that were relaying the state to each other in a tree. They
-stay, and continue their transfers (rule T1b).
+stay, and continue their transfers (rule T3).
 
 If nobody holds the training state and the history has provably committed no step, there is no
 Grant. `abandon_first_quorum` then closes the round.
@@ -110,7 +110,7 @@ def _remove_members(
     round_: OpenRound,
     causes: dict[MemberId, Cause],
 ) -> list[Effect]:
-    """Evict the members that the Grant excludes (rule G7).
+    """Evict the members that the Grant excludes (rule G15).
 
     A suspect is always evicted. `causes` has the suspects, each with its cause. Of the other
     members, two kinds are spared, and wait as joiners for the next proposal:

@@ -1,6 +1,6 @@
 """Has agents kill the processes of a member that the others have continued without.
 
-This is rule G7a of docs/internals/protocol.md. The order is the message `KillWorker`. It is meant
+This is rule G16 of docs/internals/protocol.md. The order is the message `KillWorker`. It is meant
 for a silent or stuck member, which may not end by itself. A stuck member first gets its grace
 period. If it says Hello meanwhile, it enforces that deadline itself. A member that cannot, because
 a call holds the GIL, is killed from here.

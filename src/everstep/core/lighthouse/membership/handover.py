@@ -1,7 +1,7 @@
 """Says how long a job's last members put off leaving, so that another group can take over.
 
 The job ends with its last members, unless a successor joins in time. proposals.py asks here before
-it lets them go (rule G5 of docs/internals/protocol.md).
+it lets them go (rule G13 of docs/internals/protocol.md).
 """
 
 from everstep.core.lighthouse.membership import leaving

@@ -2,10 +2,10 @@
 
 No history starts while some group may still hold the job's state in memory. So this file also
 decides when the old history is abandoned: when all its holders are dead, or when the operator says
-so. This is rule G8 of docs/internals/protocol.md.
+so. This is rule G21 of docs/internals/protocol.md.
 
 With `init_sync`, which is the default, all members of a new history copy the state of one, the
-*initial donor*. No history begins unless that state is known to be the right one (rule G8a).
+*initial donor*. No history begins unless that state is known to be the right one (rule G22).
 
 In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
 also the joiners that are proposed for the next quorum. A *missed* group may hold state outside the
@@ -218,7 +218,7 @@ class HistoryStart:
         )
 
     def abandon_lost_history(self) -> list[Effect]:
-        """Abandon a history if all members with its state are dead and a group waits (rule G8).
+        """Abandon a history if all members with its state are dead and a group waits (rule G21).
 
         A silent member does not count as dead, because it may still be training.
         """

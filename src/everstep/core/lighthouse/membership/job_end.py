@@ -1,4 +1,4 @@
-"""Ends a job once its members have left on purpose (rule G9 of docs/internals/protocol.md).
+"""Ends a job once its members have left on purpose (rule G26 of docs/internals/protocol.md).
 
 lighthouse.py calls `end_if_all_left` at each tick. The decision rests on these parts of the
 JobState:

@@ -7,7 +7,7 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
 - It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
   the new group has finished its step.
 
-Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md).
+Neither wait lasts longer than the leavers' `drain_grace_s` (rule G13 of docs/internals/protocol.md).
 The exceptions are longer steps, a member that is still fetching, and a script with its own timeout:
 see `check_delay_of_leavers`.
 """
@@ -50,7 +50,7 @@ def check_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     is_warmed_up = newcomer_beat.steps >= STEPS_ENOUGH
     if not state.leaving or is_warmed_up or newcomer_beat.activity is Activity.WAITING:
         return None
-    # A script with a timeout of its own (`patience_s`) is exempt, as a fetch is (G3d).
+    # A script with a timeout of its own (`patience_s`) is exempt, as a fetch is (G11).
     is_given_its_time = newcomer_beat.activity is Activity.RECOVERING or newcomer_beat.patience_s
     if is_given_its_time and not is_stopped:
         return None

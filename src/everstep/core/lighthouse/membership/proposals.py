@@ -6,7 +6,7 @@
 3. The joiners get a Switch, which tells them to enter.
 
 The other parts of the lighthouse call `propose` whenever the joiners or leavers may have changed.
-A failure is handled by a round instead (failure_rounds.py). These are rules G4 and G5 of
+A failure is handled by a round instead (failure_rounds.py). These are rules G12 and G13 of
 docs/internals/protocol.md.
 """
 
@@ -40,7 +40,7 @@ class Proposer:
         # The job's history when the operator asked it to stop. A later history is not affected.
         self._stopped_history: str | None = None
 
-    # ---- making a proposal (G5)
+    # ---- making a proposal (G13)
 
     def next_deadline(self) -> float | None:
         """Return when to call `propose` for a proposal that was put off."""
@@ -49,7 +49,7 @@ class Proposer:
         return self.handover.next_deadline()
 
     def propose(self, now: float) -> list[Effect]:
-        """Propose a quorum with the joiners and without the leavers (rule G5).
+        """Propose a quorum with the joiners and without the leavers (rule G13).
 
         Nothing happens if that quorum is proposed or current already. If all members want to leave,
         they stay until a joiner has taken over the state.
@@ -104,7 +104,7 @@ class Proposer:
         return staying | joiners
 
     def _may_hold_joiners(self, current: Quorum) -> bool:
-        """Return whether the members may put off a proposal with joiners without a limit (T4d).
+        """Return whether the members may put off a proposal with joiners without a limit (T11).
 
         They do so until their loop comes to a boundary, which may be an epoch away.
         """
@@ -159,7 +159,7 @@ class Proposer:
     def is_stopped(self) -> bool:
         return self._stopped_history == self._state.quorums.history
 
-    # ---- its adoption (G4)
+    # ---- its adoption (G12)
 
     def note_adoption(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
         """Note that a member is in `quorum_id`. A proposal with that id becomes the current quorum.

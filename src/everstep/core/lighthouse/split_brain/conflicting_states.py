@@ -1,4 +1,4 @@
-"""Lets the operator resolve a split brain (rule G12 of docs/internals/protocol.md).
+"""Lets the operator resolve a split brain (rule G25 of docs/internals/protocol.md).
 
 A *stranger* is a group that connects with training state, but is not in the lighthouse's quorum.
 The *served* state is that of the quorum. If a stranger holds it or an ancestor of it, there is

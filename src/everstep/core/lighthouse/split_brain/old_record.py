@@ -2,7 +2,7 @@
 
 When the lighthouse restarts, the record may be an old copy, or lost. A process may then say Hello
 with a quorum that the record lacks. strangers.py calls these functions for each Hello that it
-checks. This is rule G11 of docs/internals/protocol.md.
+checks. This is rule G24 of docs/internals/protocol.md.
 
 Each record has an id. `state.quorums.record_id` is the id of this
 record. `hello.record_id` is the id of the record under which the process was last welcomed. An old

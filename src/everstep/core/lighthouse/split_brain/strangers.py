@@ -3,7 +3,7 @@
 Suppose that the lighthouse restarts with an old copy of its journal, or with none. The groups have
 trained on, and now say Hello with a quorum that it does not know. Evicting them would destroy the
 job's newest state. So a living group that knows more overrules the record (old_record.py). This is
-rule G10 of docs/internals/protocol.md.
+rule G23 of docs/internals/protocol.md.
 
 A process outside the quorum drops its state only in these cases:
 

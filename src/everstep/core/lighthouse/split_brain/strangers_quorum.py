@@ -3,7 +3,7 @@
 After the lighthouse has lost journal records, groups may connect with the state of a quorum other
 than its current one. They are *strangers*. A *branch* is the chain of quorums that led to a state.
 
-This is rule G11 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each
+This is rule G24 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each
 stranger's Hello, and conflicting_states.py does it when the operator keeps a stranger's state.
 """
 

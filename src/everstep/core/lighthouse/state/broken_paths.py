@@ -7,7 +7,7 @@ closed connection proves nothing, since any member that is interrupted closes it
 After the first complaint about a path, the quorum just reconnects. If a second one follows before
 the training has got going again, one of the two members is evicted. It may come back after a
 *pause*, and is then on *probation* for a while: a single complaint is enough to evict it again,
-for twice as long. This is rule G3a of docs/internals/protocol.md.
+for twice as long. This is rule G8 of docs/internals/protocol.md.
 """
 
 import collections

@@ -10,7 +10,7 @@ that leaves for any other reason has not finished. A group that was added on pur
 relieved, unless it later fails and rejoins.
 
 Rejoined groups come last in a quorum. So the first group, which logs and saves, is one that reaches
-the end of its script. This is rule G14 of docs/internals/protocol.md.
+the end of its script. This is rule G27 of docs/internals/protocol.md.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Evicts a member or a joiner, and tells its process why (rule G7 of docs/internals/protocol.md).
+"""Evicts a member or a joiner, and tells its process why (rule G15 of docs/internals/protocol.md).
 
 An evicted incarnation never rejoins. Its process may live on, and join again under a new
 incarnation, which it gets in the lighthouse's Refused message. The callers decide who is evicted,
@@ -20,7 +20,7 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
 
 
 def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
-    """Evict this incarnation for good (rule G7), and tell its process if that is connected.
+    """Evict this incarnation for good (rule G15), and tell its process if that is connected.
 
     The process normally continues under a new incarnation. But if its script hangs (Cause.STUCK),
     it must make progress again within `grace_s`, the rest of `--stuck-kill-timeout`. If that is 0,

@@ -3,7 +3,7 @@
 Its InfiniBand may be down, or its NCCL broken. Each try to build then costs all members a failure
 round. The evidence is a round that a failed *build* has opened, and that every member has answered,
 so that no death explains it. One such round proves nothing: a member that lacked memory has freed
-its cache meanwhile. This is rule G3c of docs/internals/protocol.md.
+its cache meanwhile. This is rule G10 of docs/internals/protocol.md.
 
 If the quorum has joiners, they are blamed, since the others have trained without them. Otherwise
 the member that reports first is blamed, because the others only wait for it until the Notice.

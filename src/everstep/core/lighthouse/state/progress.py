@@ -251,7 +251,7 @@ class StuckMemberDetector:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
-        # A script with a timeout of its own is given that time (G3d).
+        # A script with a timeout of its own is given that time (G11).
         if laggard.beat.patience_s:
             return None
         # A newcomer is evicted only if newcomers alone cause the wait.

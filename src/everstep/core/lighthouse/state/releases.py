@@ -1,4 +1,4 @@
-"""All workers of a job run one release of Everstep (rule G13 of docs/internals/protocol.md).
+"""All workers of a job run one release of Everstep (rule G19 of docs/internals/protocol.md).
 
 Workers of two releases might reduce, vote or copy state in different ways. So a group whose release
 differs from the quorum's keeps waiting to join, and gets a warning with the reason. It is refused

@@ -7,7 +7,7 @@ After a failure, the other units are reduced again in the new quorum, from their
 A member may learn only after a failure that a unit is final. It gets the results in two ways:
 
 - Gradients are in its own buffers, since no script gets them until every member has confirmed that
-  it holds them (rule T2a in docs/internals/protocol.md). So a script may have the buffer itself.
+  it holds them (rule T5 in docs/internals/protocol.md). So a script may have the buffer itself.
 - Any other result it copies from the members that have it. Most of these are a few numbers, which
   a confirmation would make twice as slow. And one script may wait for them while another does not.
 """

@@ -1,7 +1,7 @@
 """Finds where an iteration of the script's loop ends, from the order in which its optimizers step.
 
 A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
-their own scripts are about to begin an iteration too (rule T4b in docs/internals/protocol.md).
+their own scripts are about to begin an iteration too (rule T10 in docs/internals/protocol.md).
 
 Each step is noted as one letter, which is its kind (core/loop/step_kinds.py). An iteration
 is the shortest sequence of letters that repeats:
