@@ -233,7 +233,7 @@ def test_t7_who_is_not_in_the_adopted_quorum_leaves() -> None:
     assert replica.departure.has_left
 
 
-def test_t14_a_failed_collective_is_reported_with_the_peer_and_again_while_nothing_happens() -> None:
+def test_t14_a_failed_collective_is_reported_with_its_peer_and_again_if_nothing_happens() -> None:
     replica = reduced()
     assert sent(replica.tell(CollectiveFailed(FIRST.id, 1, "reset"))) == [
         Failed(FIRST.id, B, "reset")
