@@ -24,8 +24,9 @@ DDP = """
     def make_model(width=4096):
         return nn.Sequential(nn.Linear(2, width), nn.BatchNorm1d(width))
 
-    def train(model, passed=None, before=lambda step: None, steps=16, **options):
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    def train(model, passed=None, before=lambda step: None, steps=16, rate=0, **options):
+        parameters = model.parameters()
+        optimizer = torch.optim.Adam(parameters, rate) if rate else torch.optim.SGD(parameters, 0.1)
         objects = {"model": passed or model, "optimizer": optimizer}
         memory = es.MemoryCheckpointer(objects, every_steps=2, **options)
         for step in memory.steps(steps):
@@ -224,6 +225,11 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
     "mistake",
     [
         "train(model, before=lambda _: model.module)",
+        pytest.param(
+            "model = DDP(nn.Sequential(nn.Linear(2, 64, False)).bfloat16()); "
+            "train(model, before=lambda _: lambda x: model.module(x.bfloat16()), rate=1e-3)",
+            marks=SOAK,
+        ),
         pytest.param("[it.data.add_(RANK) for it in model.parameters()]; train(model)", marks=SOAK),
     ],
 )

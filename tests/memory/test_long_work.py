@@ -110,6 +110,23 @@ def test_the_final_weights_are_stored_if_one_rank_ends_its_loop_long_after_the_o
         assert state["model"]["weight"].unique().tolist() == [5.0]
 
 
+@pytest.mark.soak
+def test_a_job_does_not_exit_with_0_if_an_early_rank_takes_the_final_weights_with_it(job):
+    source = """
+        from everstep.memory.saving import saver
+        saver.LAST_SAVE_TIMEOUT_S = 5.0
+        t = Tiny(directory="stored")
+        for step in t.memory.steps(5):
+            t.train()
+            if (step, RANK) == (4, 0):
+                until(lambda: not t.memory._session.saver.is_running)
+        RANK and os._exit(0)
+    """
+    run = job(source, options="--nproc-per-node 2").wait(90)
+
+    assert "the final weights of step 5 are not saved" in run.log
+
+
 def test_a_killed_worker_is_waited_for_while_it_uses_cpu_time_but_not_for_ever():
     def ended_at(busy_s):
         stage = RestartStage()

@@ -104,8 +104,9 @@ def test_a_loop_that_was_left_with_code_0_continues_unless_the_arguments_differ(
 LIMITED = """
     limit = int(sys.argv[2])
     t = Tiny(directory="kept", keep=1)
-    for epoch in t.memory.epochs(-(-limit // 10)):
+    for epoch in t.memory.epochs(EPOCHS):
         for index in t.memory.steps(10):
+            if FIRST: break
             t.train(10 * epoch + index)
             if INNER: break
         if OUTER: break
@@ -119,6 +120,8 @@ LIMITED = """
         ("t.progress['step'] >= limit", "False", 30, range(30)),
         pytest.param("t.progress['step'] >= limit", "False", 18, range(18), marks=pytest.mark.soak),
         pytest.param(*["t.progress['step'] >= limit"] * 2, 18, range(18), marks=pytest.mark.soak),
+        # The later epochs of this script make no step.
+        pytest.param("False", "False", 18, range(18), marks=pytest.mark.soak),
         # This script leaves each epoch early, so its longer training begins a new one.
         pytest.param(
             "index == 2", "False", 30, [0, 1, 2, 10, 11, 12, 20, 21, 22], marks=pytest.mark.soak
@@ -129,10 +132,13 @@ def test_a_raised_limit_that_a_break_enforces_trains_each_batch_once(
     job, tmp_path, inner, outer, limit, batches
 ):
     source = LIMITED.replace("INNER", inner).replace("OUTER", outer)
+    breaks_first = inner == "False"
+    source = source.replace("FIRST", "t.progress['step'] >= limit" if breaks_first else "False")
+    source = source.replace("EPOCHS", "5" if breaks_first else "-(-limit // 10)")
     job(source, "--max-steps", "15").wait()
     finals = {it for it in folders(tmp_path / "kept") if "final" in it}
 
-    longer = job(source, "--max-steps", str(limit)).wait()
+    longer = job(source, "--max-steps", str(limit), "--amp").wait()
 
     assert longer.said("weight") == [f"{sum(batches):.1f}"]
     assert finals <= set(folders(tmp_path / "kept"))

@@ -1,5 +1,6 @@
 """Whether a new job continues the directory's training, and which checkpoints it leaves there."""
 
+import copy
 import re
 import shlex
 import signal
@@ -84,6 +85,23 @@ def test_another_name_seed_or_base_model_is_another_experiment(words, settings, 
 )
 def test_the_next_trial_differs_in_more_than_its_rate(words, expected):
     assert experiment(words).is_next_trial(experiment("--lr 0.1 --decay -1 --amp")) is expected
+
+
+def test_frozen_weights_that_were_drawn_before_the_seed_show_no_other_experiment():
+    base = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)).requires_grad_(False)
+
+    def job(argument):
+        trained = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(4)))
+        frozen = {"ema": copy.deepcopy(trained), "head": torch.nn.Linear(2, 1), "base": base}
+        objects = {name: it.requires_grad_(False) for name, it in frozen.items()}
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
+            begun = Experiment.of_this_job(1, "").with_weights(
+                Objects(objects | {"model": trained})
+            )
+        return msgspec.structs.replace(begun, arguments=(argument,))
+
+    assert not job("--job-id=2").why_other_than(job("--job-id=1"))
 
 
 def run_command(words):

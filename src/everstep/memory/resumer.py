@@ -292,8 +292,9 @@ class Resumer:
         stage = self.stage
         if self.loader is None:
             stage.schedule.adopt(objects)
-            # A checkpoint of the script's own has other frozen weights each time, as of an EMA.
-            if not stage.schedule.edits.has_script_loaded:
+            # Frozen weights may differ each time if they come from a checkpoint of the script's
+            # own, or from an earlier stage.
+            if not stage.schedule.edits.has_script_loaded and Resumer.latest is None:
                 stage.succession.note_weights(objects)
             if stage.saved is not None:
                 stage.succession.check_experiment()
@@ -494,7 +495,8 @@ class PendingResume:
         else:
             script = self._script
             lost_times = script.found.lost_times if script and script.found else ()
-            proofs = Proofs(plan, self.wrong, script.comparison if script else None, lost_times)
+            comparison = script.comparison if script else None
+            proofs = Proofs(plan, self.wrong, comparison, lost_times, stage.options.restore)
             check = session.checks.compare(self._resumer.parts[0], proofs)
             check.about_other_batches = about_other_batches
             check.note_start(saved.integers, session.integers())

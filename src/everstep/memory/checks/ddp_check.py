@@ -15,8 +15,9 @@ import torch
 import torch.distributed as dist
 import xxhash
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
-from everstep.memory.checks.rounding import Spread, merge_spreads
+from everstep.memory.checks.rounding import Spreads, merge_spreads, spreads_of
 from everstep.memory.nodes.peers import Peers
 from everstep.state.checksums import tensor_checksums
 from everstep.state.inspection.parameter_bytes import local_values, values_in_memory
@@ -80,6 +81,10 @@ class DdpCheck:
         # The script may still wrap its model in the first iteration.
         self._replicated = None
 
+    def stop(self) -> None:
+        """Compare no more, since some ranks have left the loop and may change their weights."""
+        self._is_enabled = False
+
     def checksums(self) -> DdpChecksums:
         """Hash all parameters. This waits for the GPUs."""
         return self.measure(lambda _: None).of_others
@@ -112,7 +117,7 @@ class DdpCheck:
         differing = _differing(merged)
         self._have_been_equal |= ids - differing
         differing -= self._harmless
-        if not differing:
+        if not (differing and self._is_enabled):
             return Comparison()
         harmless = (
             self._find_harmless(peers, differing & self._have_been_equal) if may_measure else set()
@@ -129,14 +134,13 @@ class DdpCheck:
         )
 
     def _find_harmless(self, peers: Peers, ids: set[int]) -> set[int]:
-        parameters = {id_: it for id_, it in (self._replicated or {}).items() if id_ in ids}
-        own = {
-            id_: Spread.of(it.tensor)
-            for id_, it in parameters.items()
-            if it.tensor.requires_grad and not it.is_renormalized
-        }
-        spreads = peers.all_reduce(own, merge_spreads, dict[int, Spread])
-        return {id_ for id_ in ids if id_ not in spreads or spreads[id_].is_rounding}
+        optimizers = [it for it in self._objects.by_name.values() if isinstance(it, Optimizer)]
+        own: Spreads = {}
+        for id_, it in (self._replicated or {}).items():
+            if id_ in ids and it.tensor.requires_grad and not it.is_renormalized:
+                own |= spreads_of(id_, it.tensor, optimizers)
+        spreads = peers.all_reduce(own, merge_spreads, Spreads)
+        return ids - {id_ for (id_, _), it in spreads.items() if not it.is_rounding}
 
     def _name_one(self, peers: Peers, ids: set[int]) -> str:
         """Return the same name on all ranks, including those that lack these parameters."""

@@ -15,7 +15,7 @@ import xxhash
 from everstep.settings.redaction import redacted_words
 from everstep.settings.worker_environment import copy_of_environment
 from everstep.state.chosen_seed import is_chosen
-from everstep.state.inspection.parameter_bytes import spaced_samples_of
+from everstep.state.inspection.parameter_bytes import plain_tensors, spaced_samples_of
 from everstep.state.layout import as_bytes
 from everstep.state.objects import Objects
 from everstep.torch_private.modules import without_wrappers
@@ -58,14 +58,23 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
 
     def with_weights(self, objects: Objects) -> Experiment:
         """Add the frozen weights. Call this before they are loaded."""
-        frozen = [
+        parameters = [
             (f"{owner}.{without_wrappers(path)}", it)
             for owner, module in objects.modules.items()
             for path, it in module.named_parameters()
-            if not it.requires_grad and not torch.nn.parameter.is_lazy(it)
+            if plain_tensors(it)
         ]
+        frozen = [(name, it) for name, it in parameters if not it.requires_grad]
         sampled = frozen[:: len(frozen) // PARAMETERS + 1]
-        checksums = {name: _checksum(spaced_samples_of(it)) for name, it in sampled}
+        shapes = {it.shape for _, it in sampled}
+        # An EMA begins as a copy of trained weights, which the script may draw before it seeds.
+        trained = (it for _, it in parameters if it.requires_grad and it.shape in shapes)
+        copied = {_checksum(spaced_samples_of(it)) for it in trained}
+        checksums = {
+            name: checksum
+            for name, it in sampled
+            if (checksum := _checksum(spaced_samples_of(it))) not in copied
+        }
         return msgspec.structs.replace(self, frozen=checksums)
 
     def why_other_than(self, saved: Experiment) -> str:
@@ -77,9 +86,11 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True):
             return f"its seed was {saved.seed}, and is {self.seed}"
         is_drawn_alike = (self.generator, self.world_size) == (saved.generator, saved.world_size)
         if is_drawn_alike and self.arguments != saved.arguments:
-            for name, checksum in self.frozen.items():
-                if saved.frozen.get(name, checksum) != checksum:
-                    return f"the arguments differ, and so does the frozen parameter {name}"
+            common = sorted(self.frozen.keys() & saved.frozen.keys())
+            differing = [it for it in common if self.frozen[it] != saved.frozen[it]]
+            # A few may be drawn before the seed is set, as PEFT's frozen copy of a new head is.
+            if differing and 2 * len(differing) >= len(common):
+                return f"the arguments differ, and so does the frozen parameter {differing[0]}"
         return ""
 
     def is_next_trial(self, saved: Experiment) -> bool:

@@ -56,6 +56,9 @@ class Comparison:
     def is_rate_timed(self) -> bool:
         return self._rules.has_clock(self._rules.inputs_of_rate())
 
+    def is_rate_computed_from(self, names: Iterable[str]) -> bool:
+        return any(map(Names(names).has, self._rules.inputs_of_rate()))
+
     def times_of_rate(self, times: Iterable[Path]) -> list[str]:
         """Name those of these variables from which the script computes a learning rate."""
         inputs = {it[-1] for it in self._rules.inputs_of_rate()}
