@@ -14,7 +14,9 @@ from tests.support.kit.agents import script
 
 DRAWS = """
         import random, numpy
-        drawn = [random.random(), numpy.random.rand(), torch.rand(()).item()]
+        # This is how Hugging Face's `train_test_split` gets its seed.
+        _, key, position, *_ = numpy.random.get_state()
+        drawn = [key[position % 624], random.random(), numpy.random.rand(), torch.rand(()).item()]
 """
 
 

@@ -136,10 +136,12 @@ class StartSeed:
 
 def _seed(name: str, module: Any, seed: int) -> None:
     if name == _PYTHON:
-        # With an integer, Python would draw the same numbers as NumPy.
-        module.seed(str(seed))
+        module.seed(seed)
     elif name == _NUMPY:
-        module.seed(divmod(seed, 1 << 32))
+        # `seed()` with 64 bits would leave a constant at the position from which Hugging Face's
+        # datasets take the seed of a split.
+        bits = module.get_bit_generator()
+        bits.state = type(bits)(seed).state
     else:
         module.default_generator.manual_seed(seed)
 
