@@ -39,7 +39,7 @@ def test_failures_in_a_step_in_a_save_and_after_the_loop_change_no_result(spawn,
     ]
     assert "step 9; 2 steps are repeated" in log
     compared = "the learning rates, the loop's integer variables, the batch, "
-    compared += "the gradients' norms, the weights' norms\n"
+    compared += "the gradients' norms, the weights' norms. That is a check of this one step\n"
     assert log.count(f"matches its first execution in {compared}") == 3
     jobs.assert_same_as_under_torchrun(spawn, tmp_path, *how)
 
