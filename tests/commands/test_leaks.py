@@ -37,7 +37,8 @@ with es.Manager() as manager:
 
 
 def everstep(spawn, folder, *words):
-    return spawn(["-m", cli.__name__, *words], env={"TMPDIR": str(folder)}, until_teardown=True)
+    own_files = dict.fromkeys(("TMPDIR", "XDG_STATE_HOME"), str(folder))
+    return spawn(["-m", cli.__name__, *words], env=own_files, until_teardown=True)
 
 
 def views_of_job(spawn, folder):

@@ -72,7 +72,7 @@ def test_top_shows_the_unhealthy_group_and_fits_into_the_terminal(size: tuple[in
     lines = view(SUMMARY, width, height)
     assert lines[0].startswith("TRAINING  39 of 40 groups  step 12,345  4.1 steps/s (usual 4.3)")
     assert lines[1].startswith(
-        "loss 2.346  checkpoint 6 min ago  goodput 98.7% of 2 h 1 min (lost 1 min 31 s"
+        "loss 2.346  stored checkpoint 6 min ago  goodput 98.7% of 2 h 1 min (lost 1"
     )
     assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms per step")
     assert lines[4].split() == [

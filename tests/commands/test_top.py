@@ -29,11 +29,11 @@ def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_noth
                 f"{sys.executable} -m everstep.cli top --lighthouse {running.address} --job job"
             )
             terminal("send-keys", f"echo before; {command}; echo ended with $?", "Enter")
-            wait_until(lambda: "TRAINING  1 of 1 groups" in screen(), START_S)
+            wait_until(lambda: "STARTING  1 of 1 groups" in screen(), START_S)
             lines = screen().splitlines()
             assert len(lines) <= 24
             assert "before" not in screen(), "it has the whole screen for itself"
-            assert lines[0].startswith("TRAINING"), "nothing has scrolled away"
+            assert lines[0].startswith("STARTING"), "nothing has scrolled away"
             (head,) = [line for line in lines if line.startswith("group")]
             assert head.split() == [
                 "group",
@@ -47,7 +47,7 @@ def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_noth
             ]
             terminal("resize-window", "-x", "200", "-y", "50")
             wait_until(lambda: len(screen().splitlines()) > 24, START_S)
-            assert screen().startswith("TRAINING  1 of 1 groups")
+            assert screen().startswith("STARTING  1 of 1 groups")
         wait_until(lambda: "group a failed: " in screen(), START_S)
         assert screen().startswith("WAITING  0 of 1 groups")
         terminal("send-keys", "C-c")

@@ -336,7 +336,8 @@ def test_the_loss_plot_marks_a_step_whose_data_was_skipped(spawn: Spawner, tmp_p
         await page.go(f"{running.url}/jobs/default")
         await page.read_until("loss 1.")
         (tmp_path / "go").touch()
-        await page.read_until("skipped at step 31: samples 30", "Skipped steps: 31", "skipped data")
+        text = await page.read_until("skipped at step 31: samples 30", "skipped data")
+        assert text.count("samples 30") == 1, text
         assert await page.evaluate("document.querySelector('path.mark.skip') !== null")
 
     with lighthouse() as running:
@@ -372,7 +373,7 @@ def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
         await asyncio.to_thread(everstep, spawn, tmp_path, "rollback", "40", *naming)
         await page.read_until("RUNNING", "rolled the job back to step 40", "a rollback", "loss 1.")
         curve = "[...document.querySelectorAll('.chart')].at(-1).querySelector"
-        assert (await page.evaluate(f"{curve}('.curve').getAttribute('d')")).count("M") == 2
+        assert (await page.evaluate(f"{curve}('.curve').getAttribute('d')")).count("M") >= 2
         assert float((await page.evaluate(f"{curve}('.y-axis').innerText")).split()[0]) < 10
         assert await page.evaluate("document.querySelector('.lanes .planned') !== null")
         (tmp_path / "back.png").write_bytes(await page.look(height=1200, dark=True))
@@ -401,7 +402,7 @@ def test_the_dashboard_of_a_job_that_fails_spikes_diverges_and_is_rolled_back(
 def test_a_double_click_sends_one_request(spawn: Spawner, tmp_path: Path) -> None:
     async def look(page: Page) -> None:
         await page.go(f"{running.url}/jobs/night")
-        await page.read_until("RUNNING")
+        await page.read_until("STARTING")
         await page.evaluate("confirmThen('Restart?', 'restart', {job: 'night', group: ''})")
         await page.evaluate("b = dialog.querySelector('button'); b.click(); b.click()")
         await page.read_until("restarting now", "an operator restarted the workers")

@@ -2,12 +2,15 @@
 
 import os
 import re
+import subprocess
+import sys
 
 import pytest
 
 from everstep.storage.directory import Directory
 from everstep.storage.directory_claim import DirectoryClaim, Phase
 from everstep.storage.rollback import CONFIRM_S, StaleRequests
+from tests.launcher.reports import unattended_job
 from tests.memory.jobs import spans
 from tests.memory.stored_jobs import failed_at, script
 from tests.memory.stored_states import at, printed_command, resumable, store
@@ -35,6 +38,41 @@ def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep
     said_of_undo = everstep(*printed_command(said, "to undo this"))
     assert "step 8 belongs to an abandoned training" in said_of_undo
     assert job(script(stop=10)).wait().steps == spans((9, 10))
+
+
+@pytest.mark.parametrize("change", [("rollback", 2), ("rollback", 4), ("new-history",)])
+def test_an_undo_restores_the_skipped_steps_of_the_earlier_request(everstep, tmp_path, change):
+    for step in (2, 4, 6):
+        store(tmp_path, at(step))
+    everstep("rollback", 4, "--folder", tmp_path, "--skip-steps", 3)
+    everstep(*printed_command(everstep(*change, "--folder", tmp_path), "to undo this"))
+    listing = Directory(str(tmp_path)).listing()
+    assert (listing.rollback.id.step, listing.skip_steps(listing.rollback)) == (4, 3)
+
+
+def test_the_commands_find_an_ended_job_and_a_report_replaces_only_a_report(job, spawn, tmp_path):
+    def everstep(*words, code=0):
+        return unattended_job.everstep(spawn, tmp_path, *map(str, words), code=code)
+
+    job(script(stop=4), options="--standalone").wait()
+    assert "this sets step 4 aside" in everstep("new-history")
+    assert folders(tmp_path / "kept") == ["step-4-final set aside"]
+
+    own_file = tmp_path / "script0.py"
+    before = own_file.read_text()
+    assert "is not an earlier report" in everstep("report", own_file, code=90)
+    assert own_file.read_text() == before
+    for _ in range(2):
+        everstep("report", tmp_path / "report.html")
+
+    listed = subprocess.run(
+        [sys.executable, "-X", "importtime", "-m", "everstep", "checkpoints", tmp_path / "kept"],
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert "model,optimizer,progress" in listed.stdout
+    assert not re.search(r"\| +torch$", listed.stderr, re.MULTILINE)
 
 
 def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthouse, tmp_path):

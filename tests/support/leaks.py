@@ -120,3 +120,5 @@ def use_temp_dir(path: Path) -> None:
     """Make `path` this session's TMPDIR, for this process and all that it starts."""
     os.environ["TMPDIR"] = str(path)
     tempfile.tempdir = str(path)
+    # `everstep lighthouse` would otherwise keep its token in the home directory.
+    os.environ["XDG_STATE_HOME"] = str(path.with_name(f"{path.name}-state"))

@@ -1,4 +1,4 @@
-"""`everstep lighthouse` without any token, for clients that do not share the user's TMPDIR."""
+"""`everstep lighthouse` without any token, for clients that do not share the user's files."""
 
 _CODE = """
 import sys

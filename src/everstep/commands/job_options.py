@@ -56,3 +56,11 @@ def is_lighthouse_given(args: Namespace) -> bool:
     from everstep.settings.config import named_lighthouse
 
     return bool(named_lighthouse(args.lighthouse))
+
+
+def has_lighthouse(args: Namespace) -> bool:
+    """Return whether the user has named a lighthouse, or one runs the job on this machine."""
+    from everstep.link import local_jobs
+    from everstep.settings.config import named_job
+
+    return is_lighthouse_given(args) or bool(local_jobs.running(named_job(args.job)))

@@ -20,6 +20,7 @@ from everstep.commands.job_options import (
     LIGHTHOUSE,
     TLS_CA,
     TOKEN_FILE,
+    has_lighthouse,
     is_lighthouse_given,
     target_of,
 )
@@ -150,7 +151,7 @@ def why(args: Namespace) -> None:
     from everstep.settings.config import named_job
 
     job = named_job(args.job)
-    if not _has_lighthouse(args, job):
+    if not has_lighthouse(args):
         ended = local_jobs.last_ended(job)
         if later := local_jobs.about_later_job(ended, job):
             print_line(f"{later}\n")
@@ -177,7 +178,7 @@ def stragglers(args: Namespace) -> None:
         "file",
         nargs="?",
         type=nonempty_path,
-        help="Where to write it. Default: everstep-report-DATE-TIME.html.",
+        help="A new file, or an earlier report to replace. Default: everstep-report-DATE-TIME.html.",
     ),
     *JOB_OPTIONS,
 )
@@ -190,10 +191,15 @@ def report(args: Namespace) -> None:
     from everstep.settings.config import named_job
 
     job = named_job(args.job)
-    is_live = _has_lighthouse(args, job)
+    is_live = has_lighthouse(args)
     text = job_report(target_of(args)) if is_live else local_lighthouses.kept_report(job)
     file = args.file or Path(time.strftime("everstep-report-%Y%m%d-%H%M%S.html"))
     try:
+        has_content = str(file) not in NAMES_OF_STDOUT and file.is_file() and file.stat().st_size
+        if has_content and not local_jobs.is_report(file):
+            raise ConfigError(
+                f"{file} exists, and is not an earlier report. Give the name of a new file, or none"
+            )
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot write {file}: {error.strerror}") from error
@@ -231,10 +237,3 @@ def page(args: Namespace) -> None:
         key = "#key=" + http_key(token, "operate" if args.operate else "read")
     for url in target.urls:
         print_line(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
-
-
-def _has_lighthouse(args: Namespace, job: str | None) -> bool:
-    """Return whether the user has named a lighthouse, or one runs for the job on this machine."""
-    from everstep.link.discovery import local_lighthouses
-
-    return is_lighthouse_given(args) or bool(local_lighthouses.running(job))

@@ -18,7 +18,7 @@ from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
 from everstep.core.status.explanation import headline, span
 from everstep.core.status.group_tracker import GroupState
-from everstep.core.status.overall_state import STEPPING_STATES, OverallState
+from everstep.core.status.job_state import Tone
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.operate import job_status
 from everstep.link.websocket.dial import LinkTarget
@@ -35,6 +35,7 @@ RIGHT_ALIGNED = ("for", "step", "restarts")
 GREEN = "\x1b[32m"
 YELLOW = "\x1b[33m"
 RED = "\x1b[1;31m"
+COLOURS = {Tone.GOOD: GREEN, Tone.BUSY: YELLOW, Tone.BAD: RED}
 RESET_COLOUR = "\x1b[0m"
 ENTER_ALTERNATE_SCREEN = "\x1b[?1049h"
 LEAVE_ALTERNATE_SCREEN = "\x1b[?1049l"
@@ -49,19 +50,11 @@ Summary = Mapping[str, Any]
 def in_colour(summary: Summary) -> str:
     """Return the headline. On a terminal, its first line has the colour of the job's condition."""
     first, *rest = headline(summary).splitlines()
-    ending = summary["ending"] or {}
-    state = summary["state"]
-    colour = YELLOW
-    is_stalled = state in (OverallState.STALLED, OverallState.NOT_TRAINING)
-    # Workers that merely run may be anywhere in their setup.
-    is_well = state == OverallState.FINISHED or (
-        state in STEPPING_STATES and summary["has_stepped"]
-    )
-    if is_stalled or ending.get("outcome") == "failed":
-        colour = RED
-    elif is_well and not summary["is_degraded"]:
-        colour = GREEN
-    return "\n".join([f"{colour}{first}{RESET_COLOUR}" if sys.stdout.isatty() else first, *rest])
+    # A lighthouse of release 0.10 sends no tone.
+    colour = COLOURS.get(summary.get("tone", ""))
+    if colour and sys.stdout.isatty():
+        first = f"{colour}{first}{RESET_COLOUR}"
+    return "\n".join([first, *rest])
 
 
 def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> str:
@@ -250,7 +243,7 @@ def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]
     # Two blank lines and the names of the columns take three lines.
     rows_max = height - len(head) - 3
     table = groups_table({**summary, "groups": groups}, width, rows_max).splitlines()
-    incidents = [f"{clock(incident['at'])} {incident['text']}" for incident in summary["incidents"]]
+    incidents = [f"{clock(it['at'])} {it['text']}" for it in explanation.what_happened(summary)]
     head = [_truncate(line, width) for line in head]
     incidents = [_truncate(line, width) for line in incidents]
     return [*head, "", *table, "", *incidents][:height]

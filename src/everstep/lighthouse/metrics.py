@@ -18,7 +18,7 @@ from prometheus_client.core import GaugeMetricFamily as Gauge
 from everstep.core.job_mode import JobMode
 from everstep.core.status.conditions import ConditionKind
 from everstep.core.status.group_tracker import GroupState
-from everstep.core.status.overall_state import STEPPING_STATES
+from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
 ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
@@ -103,11 +103,11 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     # A row may have a state that is no GroupState, such as "stalled".
     present = [group for group in summary["groups"] if group["state"] not in ENDED_STATES]
     have_all_ended = bool(summary["groups"]) and not present
-    if job["ended"] or have_all_ended:
+    if summary["state"] == OverallState.FINISHED or have_all_ended:
         return
     yield "job_info", job_labels | {"mode": summary["mode"]}, 1
     share = float(summary["state"] in STEPPING_STATES and summary["has_stepped"])
-    if summary["wanted"]:
+    if summary["wanted"] and summary["state"] != OverallState.STARTING:
         share = summary["training"] / summary["wanted"]
     elif nodes := summary["nodes"]:
         share *= nodes["now"] / nodes["most"]

@@ -19,7 +19,7 @@ from everstep.core.status.explanation import one_line
 from everstep.errors import ConfigError, EverstepError
 from everstep.link.discovery import local_lighthouses
 from everstep.link.discovery.local_lighthouses import LocalLighthouse
-from everstep.link.operate import job_status
+from everstep.link.operate import job_status, lighthouse_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import job_token
@@ -27,8 +27,24 @@ from everstep.settings.config import job_token
 STATUS_TIMEOUT_S = 3.0
 # A saved dashboard holds its data, as JSON, in this element (lighthouse/dashboard.py).
 _REPORT_DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
+_DOCTYPE = "<!doctype html>"
 
 Summary = dict[str, Any]
+
+
+def running(job_id: str | None = None) -> list[LocalLighthouse]:
+    """Return an entry for each of this user's running jobs here, or for each with this id."""
+    found = local_lighthouses.running(job_id)
+    for lighthouse in local_lighthouses.separate_lighthouses():
+        # The lighthouse may be a standby, or may have just ended.
+        with contextlib.suppress(EverstepError):
+            target = _target(lighthouse, local_lighthouses.token_of(lighthouse))
+            found += [
+                msgspec.structs.replace(lighthouse, job_id=name)
+                for name, job in lighthouse_status(target)["jobs"].items()
+                if job_id in (None, name) and (job["links"] or job["agents"]["connected"])
+            ]
+    return found
 
 
 def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[LocalLighthouse]]:
@@ -38,13 +54,10 @@ def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[
     folder of local_lighthouses.py is unusable.
     """
     given_token = job_token(token_file=token_file)
-    running = {
-        lighthouse: _fetch_summary(lighthouse, given_token)
-        for lighthouse in local_lighthouses.running()
-    }
+    fetched = {lighthouse: _fetch_summary(lighthouse, given_token) for lighthouse in running()}
     ended = map(parse_summary, local_lighthouses.kept_reports())
-    summaries = [summary for summary in (*running.values(), *ended) if summary is not None]
-    without_summary = [lighthouse for lighthouse, summary in running.items() if summary is None]
+    summaries = [summary for summary in (*fetched.values(), *ended) if summary is not None]
+    without_summary = [lighthouse for lighthouse, summary in fetched.items() if summary is None]
     return summaries, without_summary
 
 
@@ -93,14 +106,17 @@ def how_to_name(lighthouse: LocalLighthouse, among: Sequence[LocalLighthouse]) -
 def _fetch_summary(lighthouse: LocalLighthouse, given_token: bytes | None) -> Summary | None:
     """Return the job's summary, or None if its lighthouse has just ended or has another token."""
     for token in _possible_tokens(lighthouse, given_token):
-        credentials = Credentials(job_id=lighthouse.job_id, token=token)
-        target = LinkTarget(
-            url=lighthouse.url, credentials=credentials, connect_timeout_s=STATUS_TIMEOUT_S
-        )
         with contextlib.suppress(EverstepError):
-            summary: Summary = job_status(target)["summary"]
+            summary: Summary = job_status(_target(lighthouse, token))["summary"]
             return summary
     return None
+
+
+def _target(lighthouse: LocalLighthouse, token: bytes) -> LinkTarget:
+    credentials = Credentials(job_id=lighthouse.job_id, token=token)
+    return LinkTarget(
+        url=lighthouse.url, credentials=credentials, connect_timeout_s=STATUS_TIMEOUT_S
+    )
 
 
 def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> list[bytes]:
@@ -116,6 +132,13 @@ def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> 
         # this user's local jobs.
         tokens.append(local_lighthouses.own_token().encode())
     return [token for token in dict.fromkeys([*tokens, given_token]) if token is not None]
+
+
+def is_report(file: Path) -> bool:
+    """Return whether this file is a saved dashboard. Raises OSError."""
+    with file.open(encoding="utf-8", errors="replace") as text:
+        # Any other file may be huge, so only a web page is read to its end.
+        return text.read(len(_DOCTYPE)) == _DOCTYPE and bool(_REPORT_DATA.search(text.read()))
 
 
 def parse_summary(report: str) -> Summary | None:

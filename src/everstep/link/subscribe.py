@@ -81,7 +81,7 @@ def target(
     """Return the lighthouse and the job to talk to.
 
     An argument that is None is taken from the environment. If neither names a lighthouse, this
-    looks for a *local* one: a lighthouse that this user's `everstep run` has started on this
+    looks for a *local* one: a lighthouse that this user has started on this
     machine. Raises ConfigError if there is none, or if several match.
     """
     # The Manager's settings require a group name. Any name will do, since it is not used here.
@@ -106,14 +106,13 @@ def target(
     local = _find_local_lighthouse(url, given_job) if lacks_token_or_url else None
     if local is not None:
         # If the user has given neither token nor address, use the token file of the job found here.
-        if token is None and url is None and local.token_file:
+        if token is None and url is None and local.token_file and not local.is_separate:
             token_path = Path(local.token_file)
             token = job_token(token_file=token_path)
         url = url or local.url
-        # A private lighthouse is one that listens on loopback only. `own_token` is the token that
-        # Everstep has made for all private lighthouses of this user.
+        # A private lighthouse is one that listens on loopback only.
         if token is None and local.is_private:
-            token = local_lighthouses.own_token().encode()
+            token = local_lighthouses.token_of(local)
         job = local.job_id if job == "default" else job
     if url is None:
         which = f"named {given_job}" if given_job else "of yours"
@@ -145,7 +144,7 @@ def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthou
     """
     if url is not None:
         return local_lighthouses.find(url)
-    found = local_lighthouses.running(job_id)
+    found = local_jobs.running(job_id)
     if len(found) > 1:
         choices = "".join(f"\n  {local_jobs.how_to_name(local, found)}" for local in found)
         raise ConfigError(f"{len(found)} jobs are running here; specify one:{choices}")

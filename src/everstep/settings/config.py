@@ -455,6 +455,12 @@ def named_job(job_id: str | None) -> str | None:
     return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
 
 
+def state_home() -> Path:
+    """Return the folder for this user's lasting state. Raises RuntimeError if there is no home."""
+    given = Path(os.environ.get("XDG_STATE_HOME", ""))
+    return given if given.is_absolute() else Path.home() / ".local" / "state"
+
+
 # ---- single values
 
 

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError
 from everstep.settings import placeholders, shell_commands, spelling
+from everstep.settings.hosts import is_loopback
 
 VARIABLE = "EVERSTEP_NOTIFY"
 # Messages name the option thus if it comes from the command line, and add its origin otherwise.
@@ -60,7 +61,7 @@ def receiver(
     if scheme is not None:
         _check_url(url, scheme[1].lower(), where)
         if where == OPTION:
-            _check_shows_no_secret(spelling.unquoted(text))
+            _check_shows_no_secret(spelling.unquoted(text), urlsplit(url).hostname or "")
         if placeholders.VARIABLE.search(url):
             log.warning(
                 "%s has a variable that is not set, so it stays unexpanded in the URL", where
@@ -85,10 +86,12 @@ def receiver(
     return Receiver(command=command)
 
 
-def _check_shows_no_secret(written: str) -> None:
-    """Refuse a URL of the command line that has more than a host. A variable shows nothing."""
+def _check_shows_no_secret(written: str, host: str) -> None:
+    """Refuse a URL of the command line that may show a secret. A variable shows nothing."""
     after_scheme = placeholders.VARIABLE.sub("", written).partition("://")[2]
-    if re.search(r"[/?#@]", after_scheme.rstrip("/>")):
+    # The path of a public webhook is its secret. That of a local server only names a route.
+    secret_parts = r"[?#@]" if is_loopback(host) else r"[/?#@]"
+    if re.search(secret_parts, after_scheme.rstrip("/>")):
         raise ConfigError(
             f"every user of this machine can read the URL of {OPTION} with `ps`, and its path, query "
             f"or login may be a secret: set {VARIABLE} instead, or `notify` in the configuration "

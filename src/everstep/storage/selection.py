@@ -34,6 +34,12 @@ def required_step(name: str, url: str) -> int:
     return step
 
 
+def split_set_aside(name: str) -> tuple[str, str]:
+    """Split a name such as `set-aside-1/step-20`. The subfolder is "" if the name has none."""
+    subfolder, _, rest = name.partition("/")
+    return (subfolder, rest) if rest and name.startswith(_SET_ASIDE_PREFIX) else ("", name)
+
+
 def is_relative_to_directory(name: str) -> bool:
     """Return whether a checkpoint is named as in the table of `everstep checkpoints`."""
     return "/" not in name.rstrip("/") or name.startswith((STAGE_PREFIX, _SET_ASIDE_PREFIX))

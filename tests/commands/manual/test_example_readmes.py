@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from everstep import subscribe_events
 from everstep.core.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 DEADLINE_S = 90.0
@@ -73,8 +75,7 @@ class Shell:
 @pytest.fixture(scope="module")
 def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list[Shell]]]:
     path = tmp_path_factory.mktemp("examples")
-    lighthouse, first, second = commands(PROACTIVE)
-    assert lighthouse == "everstep lighthouse\n"
+    _, first, second = commands(PROACTIVE)
     assert second.endswith("--fail leave\n")
     shells: dict[str, list[Shell]] = {}
     # All these processes import torch at once, so a job's groups may start far apart.
@@ -115,6 +116,24 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list
         finally:
             for shell in (shell for pair in shells.values() for shell in pair):
                 shell.end()
+
+
+@pytest.mark.soak
+def test_the_proactive_example_may_be_typed_in_reverse_order(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    lighthouse, first, second = commands(PROACTIVE)
+    lighthouse = f"{lighthouse.strip()} --bind localhost:29520"
+    shells: list[Shell] = []
+    try:
+        for block, awaited in ((second, "no lighthouse at"), (lighthouse, "waiting")):
+            shells.append(Shell(block, address, "default", tmp_path / str(len(shells))))
+            wait_until(lambda it=awaited: it in shells[0].text, DEADLINE_S)
+        shells.append(Shell(first, address, "default", tmp_path / "first"))
+        expect(shells[-1].wait(), "step 3 committed by 2 groups", "step 8 committed by 1 groups")
+    finally:
+        for shell in shells:
+            shell.end()
 
 
 def pause_after_step_3(text: str) -> float:

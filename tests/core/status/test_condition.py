@@ -10,9 +10,8 @@ from everstep.core.ledger import Account
 from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.node_reports import Launched, NodeReport, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.status import explanation
+from everstep.core.status import explanation, stall_descriptions
 from everstep.core.status.node_registry import NodeRegistry
-from everstep.core.status.summary import stall_of_members
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.orders import Orders
 from everstep.replica_groups.engine.member.job_time import JobTimes
@@ -301,7 +300,7 @@ def test_a_first_step_of_minutes_is_no_stall(silence_s, waited_s, is_stalled):
         row | {"activity": "waiting", "activity_s": waited_s},
     ]
     job = {"pace": {"step_s_ago": silence_s, "usual_steps_per_s": None}, "members": members}
-    assert bool(stall_of_members(job)) == is_stalled
+    assert bool(stall_descriptions.of_members(job)) == is_stalled
 
 
 def ended_with(code, saved_s_ago):

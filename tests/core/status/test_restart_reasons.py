@@ -58,24 +58,21 @@ def test_a_job_is_degraded_on_fewer_nodes_than_it_has_had_and_always_gives_both_
     assert headlines == ["RUNNING on 2 of 4 nodes", "RUNNING", "DEGRADED: 2 of 4 nodes"]
 
 
-def test_a_script_that_fails_before_any_step_is_restarting_until_it_outlives_that_attempt():
+def test_the_time_before_the_first_step_is_never_drawn_as_running():
     world = World()
     world.launch(4)
-    assert world.shown["headline"] == "RUNNING"
+    assert world.shown["headline"] == "STARTING"
     for _ in range(4):
         world.now += 20
         world.fail()
         assert world.shown["headline"] == "RESTARTING"
         world.launch(4)
-        world.now += 5
+        world.now += 100
         assert (world.shown["headline"], world.shown["groups"][0]["is_well"]) == ("RESTARTING", 0)
     # Its steps may be in child processes, where nobody sees them.
-    world.now += 60
-    assert world.shown["headline"] == "RUNNING"
-    world.now += 3600
-    world.fail()
-    world.launch(4)
-    assert world.shown["headline"] == "RUNNING"
+    world.now += 600
+    assert (world.shown["headline"], world.shown["tone"]) == ("RUNNING", "dim")
+    assert {state for _, state in world.shown["groups"][0]["turns"]} == {"starting", "restarting"}
 
 
 @pytest.mark.parametrize("kind", list(ConditionKind))

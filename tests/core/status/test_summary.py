@@ -153,7 +153,8 @@ def test_a_job_is_starting_while_its_groups_copy_the_initial_state() -> None:
     copying = member("1", "waiting") | {
         "recovery": {"outcome": "fetching", "donors": ["0#2"], **sizes}
     }
-    shown = seen(job(member("0"), copying, pace=STATS | {"step": 0}))
+    start = {"began_s_ago": 1.0, "first_step_s_ago": None}
+    shown = seen(job(member("0"), copying, pace=STATS | {"step": 0, "starts": [start]}))
     assert shown["headline"] == "STARTING"
     assert shown["groups"][1]["next"] == "asking group 0 for the state"
     assert seen(job(member("0"), copying))["headline"] == "DEGRADED: 1 of 2 groups"

@@ -6,9 +6,9 @@ import random
 import pytest
 
 from everstep.core.messages import Heartbeat
+from everstep.core.status import stall_descriptions
 from everstep.core.status.alarms import HOUR_S, Alarms, Ask
 from everstep.core.status.explanation import headline, of_job
-from everstep.core.status.summary import stall_of_members
 from everstep.core.status.training_stats import TrainingStats
 from tests.core.status.world import World
 
@@ -115,4 +115,4 @@ def test_replica_groups_keep_their_usual_speed_too_and_slow_steps_are_no_stalls(
     pace = stats.status(times[-1] + 29)
     assert pace["usual_steps_per_s"] == 0.5
     assert pace["slowdown"]["steps_per_s"] == pytest.approx(1 / 30, rel=0.01)
-    assert not stall_of_members({"pace": pace})
+    assert not stall_descriptions.of_members({"pace": pace})

@@ -226,7 +226,7 @@ def test_a_first_startup_is_described_at_intervals_and_is_not_ended(spawn, tmp_p
         agent, r"(?s)(no optimizer step seen in the first \d+ s: rank 0 is at train.py:2.*){3}"
     )
     text = everstep(spawn, tmp_path, "why", "--lighthouse", lighthouse.url, "--job", "plain")
-    assert "RUNNING" in text
+    assert "STARTING" in text
     assert "stack of rank 0" in text
     assert "The job is healthy" not in text
     assert "WARNING" not in stderr_of(agent)

@@ -24,7 +24,7 @@ def test_commands_find_the_job_on_each_node_and_show_how_long_it_waits(spawn, tm
     with Nodes(spawn, tmp_path, count, **NO_STORE) as nodes:
         nodes.agents = {name: nodes.everstep(name, words) for name in nodes.names}
         nodes.until_logged("node1", "running")
-        assert "RUNNING" in nodes.ask("node1", "why")[1]
+        assert "STARTING" in nodes.ask("node1", "why")[1]
 
         nodes.agents["node1"].kill()
         nodes.agents["node1"].wait()

@@ -130,6 +130,14 @@ def test_a_mistake_gets_its_remedy_and_is_not_repeated(written, remedy):
     assert SECRET not in str(raised.value)
 
 
+def test_only_a_loopback_url_may_have_a_path_on_the_command_line():
+    for url in ("http://localhost:9093/alerts", "http://127.0.0.1/a/b", "http://[::1]:8/a"):
+        assert receiver(url).url == url
+    for url in ("https://example.com/a", "http://localhost/a?key=1", "http://me:pw@localhost/a"):
+        with pytest.raises(ConfigError, match="set EVERSTEP_NOTIFY instead"):
+            receiver(url)
+
+
 def test_neither_workers_nor_the_status_nor_config_show_get_the_url(capsys):
     environ = {"EVERSTEP_NOTIFY": f"http://127.0.0.1:1/{SECRET}"}
     arguments = ["--max-restarts", "2", "train.py", "--hf-token", SECRET, "--lr", "1 e"]

@@ -9,6 +9,7 @@ import torch
 
 import everstep as es
 from everstep.core.messages import Heartbeat
+from tests.memory.stored_states import printed_command
 from tests.replica_groups.checkpoints.training import (
     Drifting,
     contents,
@@ -59,6 +60,23 @@ def test_an_ended_job_resumes_from_the_step_and_later_ones_stay_whole(run, rollb
     assert contents(run / "set-aside-1/step-6") == later
     training.run(0)
     assert training.began_at == 12
+
+
+@pytest.mark.parametrize("can_rename", [True, False])
+def test_the_printed_undo_brings_the_former_training_back(run, rollback, faulty, can_rename):
+    before = contents(run / "step-4")
+    said = rollback(2, "--folder", run if can_rename else faulty.url(run)).text
+    Drifting(run, every_steps=1).run(4, after_step=wait_for_saves)
+
+    said_of_undo = rollback(*printed_command(said, "to undo this")[1:]).text
+    assert saved(run) == [2, 4, 6]
+    assert contents(run / "step-4") == before
+    training = Drifting(run)
+    training.run(0)
+    assert training.began_at == 6
+
+    assert rollback(*printed_command(said_of_undo, "to undo this")[1:]).code == 0
+    assert saved(run) == [2, 3, 4]
 
 
 def test_the_heartbeat_tells_of_a_start_from_the_checkpoint_of_a_rollback(run, rollback):

@@ -2,8 +2,9 @@
 
 Neither changes anything in the directory, so both may run beside the training.
 
-    commands.py   their options; the other files import torch
-    listing.py    finds the checkpoints, verifies them, and prints the table
+    commands.py   their options
+    listing.py    finds the checkpoints, verifies them, and prints the table. It needs torch only for
+                  an es.Checkpointer's (of_replica_groups.py). summaries.py has the rows.
     export.py     chooses a checkpoint and its objects, and reads them
     formats.py    writes them as safetensors, a torch file or a DCP checkpoint
     shards.py     divides them among several safetensors files

@@ -1,4 +1,4 @@
-"""Declares `everstep checkpoints` and `everstep export`. Only running them imports torch."""
+"""Declares `everstep checkpoints` and `everstep export`."""
 
 from argparse import Namespace
 

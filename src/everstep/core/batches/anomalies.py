@@ -8,6 +8,8 @@ class Anomalies(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     # The number of the step that has aborted most recently, and the reason.
     last_abort: tuple[int, str] | None = None
+    # How many attempts in a row had aborted by then, if that is too many to be routine, or 0.
+    aborts_in_a_row: int = 0
     # How often the job has skipped batches, and a sentence on each of the latest.
     skips: int = 0
     skipped: tuple[str, ...] = ()

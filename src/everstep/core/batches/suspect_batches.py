@@ -52,6 +52,10 @@ FAILURES_IN_A_ROW_MAX = 10
 # With steps of a minute, a job that cannot get further ends within an hour. A GradScaler has
 # divided its scale by 10**15 by then.
 ABORTS_IN_A_ROW_MAX = 50
+# The status calls a job degraded after more aborts in a row than a bad batch or two cause. A
+# GradScaler may overflow more often, while its scale falls from 2**16.
+USUAL_ABORTS_MAX = 4
+USUAL_OVERFLOWS_MAX = 20
 
 
 class Case(msgspec.Struct):
@@ -305,6 +309,12 @@ class SuspectBatches(msgspec.Struct):
         return bad if len(bad) < len(members) else {}
 
     # ---- limits (B6)
+
+    def unusual_aborts(self, rank_reports: Sequence[RankReport]) -> int:
+        """Return the number of aborts in a row, or 0 if a healthy job may have that many."""
+        has_overflowed = any(each.has_overflowed for each in rank_reports)
+        usual_max = USUAL_OVERFLOWS_MAX if has_overflowed else USUAL_ABORTS_MAX
+        return self.aborts_in_a_row if self.aborts_in_a_row > usual_max else 0
 
     def _count_abort(self, resolution: Resolution, rank_reports: Sequence[RankReport]) -> None:
         """Count an aborted attempt, and set the resolution's `abort` and, at the limit, `stop`."""

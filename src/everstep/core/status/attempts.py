@@ -159,6 +159,11 @@ class Attempts:
     def latest(self) -> AttemptReport | None:
         return None if self._latest is None else self._latest.report
 
+    @property
+    def step_s(self) -> float:
+        """The usual length of a step in the latest attempt, or 0 if that is not known."""
+        return 0.0 if self._latest is None else self._latest.step_s
+
     def note_all_exited(self, now: float) -> None:
         """Note that no node of the latest attempt is connected, so none can report its end."""
         if self._latest is not None and self._latest.exited_at is None:

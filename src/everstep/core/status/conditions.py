@@ -23,6 +23,8 @@ class ConditionKind(enum.StrEnum):
     """What is wrong, the most serious first. Programs rely on the values."""
 
     DIVERGED = "diverged"
+    STEPS_ABORT = "steps-abort"
+    LOSS_NOT_FINITE = "loss-not-finite"
     CLAIM_LOST = "claim-lost"
     READS_FAIL = "reads-fail"
     WRITES_FAIL = "writes-fail"
@@ -67,6 +69,19 @@ KINDS = {
         opened="the job has diverged",
         cleared="the weights are finite again",
         clears_at_commit=True,
+    ),
+    ConditionKind.STEPS_ABORT: Kind(
+        "every step aborts",
+        AlarmCause.STALLED,
+        opened="every step of the job aborts",
+        cleared="the steps no longer abort",
+    ),
+    ConditionKind.LOSS_NOT_FINITE: Kind(
+        "the loss is not finite",
+        AlarmCause.DIVERGED,
+        opened="the loss stays NaN or infinite",
+        cleared="the loss is finite again",
+        repeats=False,
     ),
     ConditionKind.CLAIM_LOST: Kind(
         "another job has the directory",

@@ -201,7 +201,9 @@ def _why(record: GroupRecord, job: Job) -> str:
             return job["choice"] or job["waits"] or "it is ready"
         case GroupState.SPLIT_BRAIN:
             return f"it is training separately from the others: {job['choice']}"
-        case GroupState.STARTING:
+        case GroupState.PLANNED_RESTART:
+            return "an operator has discarded the job's state"
+        case GroupState.STARTING if record.name != WORLD:
             failed = f"it failed ({record.failure}), and " if record.failure else ""
             return f"{failed}its processes are loading; its first step has not begun"
         case GroupState.RECOVERING:
@@ -275,7 +277,11 @@ def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
             return f"`everstep run` is restarting it: {record.agent_action}"
         case GroupState.SILENT:
             return "if it does not answer, the others continue without it"
-        case GroupState.STARTING:
+        case GroupState.PLANNED_RESTART if _has_agent(record, job):
+            return "`everstep run` is restarting it"
+        case GroupState.PLANNED_RESTART:
+            return "no `everstep run` manages it: if nothing else restarts it, repeat its command"
+        case GroupState.STARTING if record.name != WORLD:
             return "it joins the others when its script begins the first step"
         case GroupState.WAITING if not job["waits"] and not job["choice"]:
             return "it joins at the next step boundary"

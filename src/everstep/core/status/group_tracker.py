@@ -16,7 +16,7 @@ import msgspec
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.job_mode import WORLD
-from everstep.core.messages import LEFT_WITHOUT_ERROR
+from everstep.core.messages import LEFT_WITH_ERROR, LEFT_WITHOUT_ERROR
 from everstep.core.pause import how_others_continued
 from everstep.core.recovery import RecoveryOutcome
 from everstep.core.status.incidents import Incident, Reason
@@ -51,7 +51,7 @@ class GroupState(enum.StrEnum):
     FAILED = "failed"
     # The group has failed, and its agent starts it again.
     RESTARTING = "restarting"
-    # Only a timeline has this: the workers restart for another reason than a failure.
+    # The workers restart for another reason than a failure, such as a rollback.
     PLANNED_RESTART = "planned restart"
     # The group leaves at the next step boundary.
     LEAVING = "leaving"
@@ -66,12 +66,15 @@ WELL_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED, Gro
 _STATE_AFTER = {
     EventKind.MEMBER_WAITING: GroupState.WAITING,
     EventKind.DRAIN_ASKED: GroupState.LEAVING,
-    EventKind.MEMBER_LEFT: GroupState.LEFT,
 }
 # A group in one of these states has dropped out of the training.
 _DOWN_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
 # No other group takes the place of a group in one of these states.
 _SETTLED_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED)
+# A group in one of these states takes part in the quorum.
+_MEMBER_STATES = (GroupState.TRAINING, GroupState.RECOVERING, GroupState.LEAVING)
+# A group in one of these states has workers that are to join, and is no member.
+_STARTING_STATES = (GroupState.STARTING, GroupState.PLANNED_RESTART)
 # A group that is first seen in one of these states is new to the job.
 _ARRIVING_STATES = (GroupState.STARTING, GroupState.WAITING, GroupState.RECOVERING)
 
@@ -112,8 +115,6 @@ class GroupRecord(msgspec.Struct):
     round: str = ""
     launched_at: float = 0.0
     nodes: int = 0
-    # The workers of the latest failure had run for this long, unless a lost node was its cause.
-    failed_after_s: float | None = None
     restarts: int = 0
     restarts_max: int = 0
     # The agent has reported this many failures in a row, the first of them at `failing_since`.
@@ -171,6 +172,8 @@ class GroupTracker:
         self.history_started_at = 0.0
         # Every group that held the trained weights has died, and no new history has begun yet.
         self._is_history_lost = False
+        # The last member to leave the latest history has done so because of an error.
+        self.has_ended_in_error = False
 
     def record_event(self, event: JobEvent) -> None:
         at = event.at
@@ -178,6 +181,7 @@ class GroupTracker:
         match event.kind:
             case EventKind.JOB_FOUNDED:
                 self.history_started_at = at
+                self.has_ended_in_error = False
                 if self._is_history_lost:
                     self.resumed = Resumed(at, event.step or 0)
                 self._is_history_lost = False
@@ -188,6 +192,15 @@ class GroupTracker:
                 # The event names no quorum if the operator has discarded the weights on purpose.
                 is_discarded = not event.quorum_id
                 self._is_history_lost = not is_discarded
+                for record in self.groups.values() if is_discarded else ():
+                    if record.state in _MEMBER_STATES:
+                        record.enter(GroupState.PLANNED_RESTART, at)
+            case EventKind.MEMBER_LEFT:
+                self.has_ended_in_error = event.evidence in LEFT_WITH_ERROR
+                if self.has_ended_in_error:
+                    self._on_member_failed(event)
+                else:
+                    self._record_of(event.replica_id).enter(GroupState.LEFT, at, event.evidence)
             case EventKind.MEMBER_FAILED:
                 self._on_member_failed(event)
             case EventKind.GROUP_FAILED if event.is_node_lost and event.node:
@@ -358,13 +371,29 @@ class GroupTracker:
             incident.ended_round = self.groups[WORLD].round
         self.incidents.append(incident)
 
+    def _incident_of(self, record: GroupRecord, report: JobEvent) -> Incident:
+        """Return the incident that this report is about, and add it if it is new.
+
+        The lighthouse may have seen the failure first, and each of the group's nodes may report it.
+        """
+        incident = self._open_incidents.get(record.name)
+        if incident is None:
+            return self._add_incident(Incident(report.at, record.name, report.evidence))
+        if incident.reported_round and report.round:
+            is_new = report.round != incident.reported_round
+        else:
+            is_reported = incident.reported_round is not None or incident.is_node_lost
+            is_new = is_reported and record.launched_at > max(incident.at, record.last_reported_at)
+        if is_new:
+            return self._add_incident(Incident(report.at, record.name, report.evidence))
+        return incident
+
     def _on_group_failed(self, event: JobEvent) -> None:
         """Add the agent's report of a failure, which knows more than the lighthouse saw."""
-        name = event.replica_id
-        record = self._record_of(name)
-        incident = self._open_incidents.get(name)
-        if incident is None:
-            incident = self._add_incident(Incident(event.at, name, event.evidence))
+        record = self._record_of(event.replica_id)
+        earlier = self._open_incidents.get(record.name)
+        incident = self._incident_of(record, event)
+        incident.reported_round = event.round or incident.reported_round or ""
         if event.is_node_lost:
             self._blame_node(incident)
         # Workers that fail after the loss of a node have only lost their peers.
@@ -384,8 +413,6 @@ class GroupTracker:
         # In this kind of event, `stacks` holds the worker's traceback or the end of its stderr.
         record.last_words = event.stacks
         incident.last_words = event.stacks or incident.last_words
-        is_own_failure = record.launched_at and not incident.is_node_lost
-        record.failed_after_s = incident.at - record.launched_at if is_own_failure else None
         record.host = event.node or record.host
         record.step = event.step or record.step
         # The report of a lost node comes from no agent, and has no count.
@@ -394,7 +421,8 @@ class GroupTracker:
             record.restarts_max = event.restarts_max
         # The group may be on its way back by now. In that case, its state does not change.
         is_down = record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING)
-        if is_down or record.is_left_behind:
+        has_failed_to_start = incident is not earlier and record.state in _STARTING_STATES
+        if is_down or has_failed_to_start or record.is_left_behind:
             record.is_left_behind = False
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
@@ -405,12 +433,10 @@ class GroupTracker:
         """Name the node whose loss is the cause of the group's failure."""
         name = event.replica_id
         record = self._record_of(name)
-        incident = self._open_incidents.get(name)
-        if incident is None and record.state is GroupState.TRAINING:
+        if name not in self._open_incidents and record.state is GroupState.TRAINING:
             # The group's processes decide when it fails, and a later event tells of that.
             return
-        if incident is None:
-            incident = self._add_incident(Incident(event.at, name, event.evidence))
+        incident = self._incident_of(record, event)
         self._blame_node(incident)
         if not incident.named_nodes:
             incident.cause = event.evidence
@@ -420,7 +446,6 @@ class GroupTracker:
         record.failed_at = incident.at
         record.log = ""
         record.last_words = ""
-        record.failed_after_s = None
         if event.is_restarted and (name == WORLD or record.state is GroupState.RUNNING):
             record.agent_action = event.action
             record.enter(GroupState.RESTARTING, event.at, event.evidence)
@@ -461,13 +486,11 @@ class GroupTracker:
         last.next_round = event.round
         if is_resized:
             last.resize = (world.nodes, event.member_count)
-        if last.is_planned:
-            world.failed_after_s = None
 
     def _on_rendezvous_closed(self, event: JobEvent) -> None:
         """Note the end of a group that is not a member. The quorum's events cover members."""
         record = self.groups.get(event.group)
-        ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
+        ended_by_closing = (*_STARTING_STATES, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_closing:
             # The event has an exit code only if the group is no longer restarted.
             state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED

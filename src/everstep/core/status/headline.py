@@ -11,11 +11,12 @@ from typing import Any
 
 import msgspec
 
-from everstep.core.job_mode import WORLD, JobMode
+from everstep.core.job_mode import WORLD
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.conditions import KINDS, Condition, ConditionKind
 from everstep.core.status.group_tracker import GroupState
 from everstep.core.status.job_anomalies import about_divergence
+from everstep.core.status.job_state import Tone, have_all_left, word_and_tone
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.core.status.speed_conditions import speed_conditions
 from everstep.core.status.usual_speed import DEGRADED_SHARE
@@ -45,12 +46,16 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
         speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
     watched: Result | None = msgspec.convert(agents.get("stragglers"), Result | None)
-    conditions = open_conditions(summary, watched, has_ended=ending is not None)
+    conditions = open_conditions(summary, job, watched, has_ended=ending is not None)
     problems = [KINDS[it.kind].phrase for it in conditions]
     # Before the first step, groups are missing only because they are still starting.
     if is_stepping and summary["step"]:
         problems = _shortfalls(summary, speed_share) + problems
-    word = _first_word(summary, job, states, ending)
+    word, tone = word_and_tone(summary, job, states, ending)
+    if conditions:
+        tone = Tone.BAD
+    elif problems:
+        tone = Tone.BUSY
     headline = word
     if problems:
         headline = f"{'DEGRADED' if is_stepping else word}: {', '.join(problems)}"
@@ -67,6 +72,7 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
         "script": agents.get("script", ""),
         "started_at": agents.get("started_at") or job["pace"]["time"]["began_at"] or None,
         "headline": headline,
+        "tone": tone.value,
         "is_degraded": bool(problems),
         "conditions": [
             {"kind": it.kind.value, "phrase": KINDS[it.kind].phrase, "text": it.text}
@@ -84,11 +90,23 @@ def headline_entries(summary: Job, job: Job, states: Collection[GroupState]) -> 
     }
 
 
-def open_conditions(summary: Job, watched: Result | None, *, has_ended: bool) -> list[Condition]:
+def open_conditions(
+    summary: Job, job: Job, watched: Result | None, *, has_ended: bool
+) -> list[Condition]:
     """Return the conditions that the agents report, and those that the lighthouse finds."""
     texts = dict(summary["memory"]["conditions"]) if summary["memory"] else {}
     if summary["diverged"]:
         texts[ConditionKind.DIVERGED.value] = about_divergence(summary["diverged"])
+    if count := summary["aborts_in_a_row"]:
+        abort = summary["last_abort"]
+        texts[ConditionKind.STEPS_ABORT.value] = (
+            f"{count} attempts at step {abort['step']:,} have aborted in a row: {abort['why']}"
+        )
+    if summary["loss_nonfinite_since"] is not None:
+        is_checked = (
+            job.get("agents", {}).get("checks_weights") and ConditionKind.DIVERGED not in texts
+        )
+        texts[ConditionKind.LOSS_NOT_FINITE.value] = _about_loss(summary, is_checked=is_checked)
     # No heartbeat reports whether the final save of a finished job has succeeded.
     if summary["save_failure"] and summary["state"] != OverallState.FINISHED:
         why = f"the latest checkpoint was not written: {summary['save_failure']}"
@@ -100,18 +118,17 @@ def open_conditions(summary: Job, watched: Result | None, *, has_ended: bool) ->
     return [Condition(kind, texts[kind.value]) for kind in ConditionKind if kind.value in texts]
 
 
-def _first_word(
-    summary: Job, job: Job, states: Collection[GroupState], ending: Mapping[str, str] | None
-) -> str:
-    if ending is not None:
-        return ending["outcome"].upper()
-    if summary["state"] == OverallState.FINISHED:
-        # The steps are over. But the agents have yet to say how the job has ended.
-        is_stopping = job.get("agents", {}).get("is_stopped") or _have_all_left(states)
-        return "STOPPING" if is_stopping else "FINISHING"
-    if not JobMode(summary["mode"]).has_groups and summary["state"] == OverallState.STARTING:
-        return "RESTARTING"
-    return str(summary["state"]).upper()
+def _about_loss(summary: Job, *, is_checked: bool) -> str:
+    """Describe a loss that stays NaN. If saves are checked, a later one shows the weights' state."""
+    since = summary["loss_nonfinite_since"]
+    text = f"the loss has been NaN or infinite since step {since:,}"
+    saved_step = (summary["memory"] or {}).get("step") or 0
+    if is_checked and saved_step > since:
+        return (
+            f"{text}, but the weights were finite at step {saved_step:,}, so the job continues. "
+            "The script may report a running mean that one overflow has spoiled"
+        )
+    return f"{text} (`everstep help diverged`)"
 
 
 def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
@@ -125,11 +142,6 @@ def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     if speed_share is not None and speed_share < slow_below:
         shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
     return shortfalls
-
-
-def _have_all_left(states: Collection[GroupState]) -> bool:
-    """Return whether groups have left the job, and none has finished its training."""
-    return GroupState.LEFT in states and GroupState.FINISHED not in states
 
 
 def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
@@ -167,7 +179,7 @@ def _ending_of_workers(
         return {"outcome": "stopped", "why": last["why"] + stall}
     if last["exit_code"] == CODE_OK:
         # A script also exits with 0 when its group is drained.
-        if _have_all_left(states):
+        if have_all_left(states):
             why = "its workers have left" if last_group == WORLD else "its last group has left"
             return {"outcome": "stopped", "why": why}
         return {"outcome": "finished", "why": ""}

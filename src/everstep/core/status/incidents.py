@@ -46,6 +46,8 @@ class Incident(msgspec.Struct):
     log: str = ""  # HOST:PATH
     # The worker's traceback, or else the end of its stderr.
     last_words: str = ""
+    # Once an agent has reported the failure, this is the failed attempt's rendezvous round or "".
+    reported_round: str | None = None
     # The seconds from the failure until the group trained again, or None if that is not known yet.
     back_after_s: float | None = None
     # The failure round after which the others continued, and how long they paused.
@@ -60,7 +62,7 @@ class Incident(msgspec.Struct):
     next_round: str = ""
     # If the number of nodes has changed, these are the old and the new one.
     resize: tuple[int, int] | None = None
-    # The step from which the workers have resumed.
+    # In any mode, the step from which the workers have resumed.
     resumed_at: int | None = None
 
     @property

@@ -20,6 +20,7 @@ class JobAnomalies:
 
     def __init__(self) -> None:
         self._last_abort: tuple[int, str] | None = None
+        self._aborts_in_a_row = 0
         self._latest = Anomalies()
         # This is the first such warning, since the members' numbers may differ.
         self._schedule_overrun = ""
@@ -31,6 +32,7 @@ class JobAnomalies:
         abort = anomalies.last_abort
         if abort is not None and (self._last_abort is None or abort[0] >= self._last_abort[0]):
             self._last_abort = abort
+            self._aborts_in_a_row = anomalies.aborts_in_a_row
         if anomalies.skips >= self._latest.skips:
             self._latest = anomalies
         self._schedule_overrun = self._schedule_overrun or anomalies.schedule_overrun
@@ -45,13 +47,14 @@ class JobAnomalies:
             # The script has restored its weights.
             self._witnesses = {}
 
-    def status(self) -> dict[str, object]:
-        """Return entries of the job's summary, as plain JSON values."""
+    def status(self, step: int) -> dict[str, object]:
+        """Return entries of the job's summary, as plain JSON values. `step` is committed."""
         abort = self._last_abort
         origins = sorted(it.replica_id for it, is_origin in self._witnesses.items() if is_origin)
         diverged = {"step": self._diverged_at, "groups": origins[:ORIGINS_MAX]}
         return {
             "last_abort": abort and {"step": abort[0], "why": abort[1][:TEXT_CHARS_MAX]},
+            "aborts_in_a_row": self._aborts_in_a_row if abort and abort[0] > step else 0,
             "skips": self._latest.skips,
             "skipped": [text[:TEXT_CHARS_MAX] for text in self._latest.skipped[-SKIPPED_MAX:]],
             "set_aside": self._latest.set_aside[:TEXT_CHARS_MAX],
@@ -75,9 +78,11 @@ def about_steps(summary: Mapping[str, Any]) -> list[str]:
     lines = []
     if overrun := summary["schedule_overrun"]:
         lines.append(overrun)
-    if abort := summary["last_abort"]:
+    # While the aborts continue, their condition names the latest.
+    if (abort := summary["last_abort"]) and not summary["aborts_in_a_row"]:
         lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
-    lines += summary["skipped"]
+    # Several attempts at one step may have skipped the script's batches for the same reason.
+    lines += dict.fromkeys(summary["skipped"])
     if summary["skips"] > 1:
         lines.append(f"batches were skipped {summary['skips']} times in total")
     if summary["set_aside"]:

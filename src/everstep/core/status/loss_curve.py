@@ -3,7 +3,7 @@
 import math
 from typing import NamedTuple
 
-from everstep.core.losses import Loss
+from everstep.core.losses import PEAK_S, Loss
 
 # When the curve is full, each two points are merged, and the next ones are twice as far apart.
 POINTS_MAX = 240
@@ -28,9 +28,26 @@ class LossCurve:
         self.latest: Loss | None = None
         self._points: list[_Point] = []
         self._interval_s = FIRST_INTERVAL_S
+        # A process's loss has stayed NaN or infinite since this step, as last reported at this time.
+        self._nonfinite_since: int | None = None
+        self._nonfinite_at = 0.0
 
-    def record(self, loss: Loss, peak: Loss | None, now: float) -> None:
-        """Note a process's latest loss and its peak. Each may be reported many times."""
+    def record(
+        self,
+        loss: Loss,
+        peak: Loss | None,
+        now: float,
+        nonfinite_since: int | None = None,
+        *,
+        is_only_source: bool = False,
+    ) -> None:
+        """Note the values of a process's RecentLosses. Each may be reported many times."""
+        if nonfinite_since is not None:
+            self._nonfinite_since = nonfinite_since
+            self._nonfinite_at = now
+        # Another group's finite loss shows nothing, as long as that process keeps reporting.
+        elif math.isfinite(loss.value) and (is_only_source or now > self._nonfinite_at + PEAK_S):
+            self._nonfinite_since = None
         before = self.latest
         if before is not None and loss.step < before.step:
             return
@@ -51,6 +68,11 @@ class LossCurve:
         """Accept lower steps from now on, since the job may have gone back."""
         self.latest = None
 
+    def note_new_history(self) -> None:
+        """Keep only the curve, since the job begins again from a checkpoint."""
+        self.latest = None
+        self._nonfinite_since = None
+
     def status(self, now: float) -> dict[str, object]:
         """Return the latest loss, and the curve with the oldest point first.
 
@@ -58,6 +80,7 @@ class LossCurve:
         """
         return {
             "loss": None if self.latest is None else _as_json(self.latest.value),
+            "loss_nonfinite_since": self._nonfinite_since,
             "losses": [
                 [
                     round(now - at, 1),

@@ -1,4 +1,4 @@
-"""The state of a job as a whole, which is the entry `state` of its summary (summary.py).
+"""The state of a job as a whole, which is the entry `state` of its summary (job_state.py).
 
 A summary is plain JSON, so it holds the value of a state. A newer lighthouse may send a value that
 is not listed here. So a reader compares the entry with `==` or `in`, and never converts it.
@@ -13,8 +13,7 @@ class OverallState(enum.StrEnum):
     Use `.value` in a text, since Python's versions differ in how they format a member.
     """
 
-    # Groups are on their way, and none has begun its first step. Or, without replica groups, the
-    # workers have been restarted, and have not made a step since.
+    # The workers have been started or restarted, and have not made a step since.
     STARTING = "starting"
     TRAINING = "training"
     # The workers run a script without a Manager.
@@ -23,6 +22,8 @@ class OverallState(enum.StrEnum):
     WAITING = "waiting"
     # The groups are there, but have made no step for unusually long.
     STALLED = "stalled"
+    # An operator has stopped the job, and its workers have yet to end.
+    STOPPING = "stopping"
     # No group has come yet, or none is left.
     NOT_TRAINING = "not training"
     FINISHED = "finished"

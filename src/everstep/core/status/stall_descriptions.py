@@ -13,11 +13,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.hangs.learning import WARM_UP
-from everstep.core.job_mode import WORLD
 from everstep.core.status.advice import Advice, advice, as_entries
-from everstep.core.status.explanation import exact_span
 from everstep.core.status.group_tracker import GroupRecord, GroupState
 from everstep.core.status.overall_state import OverallState
+from everstep.core.status.stall_time import stall_limit_s
+from everstep.core.status.usual_speed import expected_steps_per_s
 from everstep.core.types import STEPS_ENOUGH
 
 # A group that makes no progress for this long in its first steps is shown as hanging.
@@ -89,7 +89,7 @@ def of_member(member: Row, job: Job, restart: Advice | None, at: float) -> dict[
     }
 
 
-def may_be_in_long_first_step(job: Job) -> bool:
+def _may_be_in_long_first_step(job: Job) -> bool:
     """Return whether the members make their first steps, and none waits longer than it computed.
 
     The first WARM_UP steps of a process may include compilation. The job must have made a step.
@@ -104,7 +104,7 @@ def may_be_in_long_first_step(job: Job) -> bool:
     return all(row["activity"] != "waiting" or row["activity_s"] < silence_s / 2 for row in members)
 
 
-def who_holds_up(job: Job) -> str:
+def _who_holds_up(job: Job) -> str:
     """Return a clause that names the group which holds up a stalled job, or "" if none is known.
 
     The culprit is the first member that is not waiting for others. An example of the clause is
@@ -125,29 +125,23 @@ def who_holds_up(job: Job) -> str:
     return f": group {name} is{where}" if culprit.get("place") else ""
 
 
-def of_job_without_manager(job: Job, why_not_back: str) -> tuple[OverallState, str]:
-    """Return the state of a job whose script has no Manager, and the reason for it.
+def of_members(job: Job) -> str:
+    """Say for how long and where the members are stalled, or return "" if they step as usual."""
+    silence_s = job["pace"]["step_s_ago"]
+    usual_steps_per_s = expected_steps_per_s(job["pace"])
+    if silence_s is None or silence_s <= stall_limit_s(usual_steps_per_s):
+        return ""
+    if not usual_steps_per_s and _may_be_in_long_first_step(job):
+        return ""
+    return f"no step for {silence_s:.0f} s{_who_holds_up(job)}"
 
-    `why_not_back` says what restarted workers are doing until they step again, and is otherwise "".
-    """
-    agents = job.get("agents", {})
+
+def of_agents(job: Job) -> tuple[str, bool]:
+    """Describe a stall that agents report or return "", and say whether it is a hang."""
     stalls = _stalls(job)
     if hangs := [stall for stall in stalls if _is_hang(stall)]:
-        return OverallState.STALLED, _sentence(hangs[0])
-    if stalls and not why_not_back:
-        return OverallState.RUNNING, _sentence(stalls[0])
-    if agents.get("groups") and not agents["connected"]:
-        return OverallState.NOT_TRAINING, "no `everstep run` of this job is connected any more"
-    rendezvous = job["rendezvous"].get(WORLD)
-    is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
-    if agents.get("groups") and is_forming:
-        why = f"the workers restart when enough nodes have joined ({rendezvous['here']} so far)"
-        if (fails_in_s := rendezvous.get("fails_in_s")) is not None:
-            why += f"; without them, the job fails in {exact_span(fails_in_s)}"
-        return OverallState.WAITING, why
-    if why_not_back:
-        return OverallState.STARTING, why_not_back
-    return OverallState.RUNNING, ""
+        return _sentence(hangs[0]), True
+    return _sentence(stalls[0]) if stalls else "", False
 
 
 def is_busy(state: OverallState, job: Job) -> bool:
@@ -157,6 +151,8 @@ def is_busy(state: OverallState, job: Job) -> bool:
     """
     if state is OverallState.STARTING:
         return True
+    if state is OverallState.STOPPING:
+        return not job["waits"]
     if state is OverallState.WAITING:
         members_report_steps = job["pace"]["step_s_ago"] is not None
         agents_report_steps = bool(job.get("agents", {}).get("pace"))

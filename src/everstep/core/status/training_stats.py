@@ -17,6 +17,7 @@ from everstep.core.status.loop_position import LoopPosition
 from everstep.core.status.loss_curve import LossCurve
 from everstep.core.status.saves import Saves
 from everstep.core.status.stall_time import STALLED_S, StallTime
+from everstep.core.status.starts import Starts
 from everstep.core.status.usual_speed import UsualSpeed
 from everstep.core.types import BoundedDict
 
@@ -78,7 +79,12 @@ class TrainingStats:
         self.anomalies = JobAnomalies()
         self._position = LoopPosition()
         self.losses = LossCurve()
-        self._stalls = StallTime()
+        self.stalls = StallTime()
+        self._starts = Starts()
+        # The job has ended on purpose, so a next history is another training.
+        self.has_ended = False
+        # The graph of the earlier histories: each point's time, and the steps a second before it.
+        self._earlier_graph: list[tuple[float, float]] = []
         # These are the samples of the last RECENT_S.
         self._recent: collections.deque[_Sample] = collections.deque(
             maxlen=round(RECENT_S / SAMPLE_S) + 1
@@ -95,17 +101,27 @@ class TrainingStats:
         self._usual_speeds: dict[tuple[Hashable, int], UsualSpeed] = BoundedDict(USUAL_SPEEDS_MAX)
         self._usual_speed = self._usual_speeds[self._stage, self._groups] = UsualSpeed()
 
-    def for_next_history(self, history: str, now: float) -> TrainingStats:
-        """Return the stats of the history that follows. Only a failure to save carries over."""
+    def for_next_history(self, history: str, now: float, step: int = 0) -> TrainingStats:
+        """Return the stats of the history that follows from this step. The curves continue."""
         stats = TrainingStats(history)
         stats.saves.inherit(self.saves, now)
+        graph = self._graph()
+        if not self.has_ended:
+            stats.losses = self.losses
+            stats.losses.note_new_history()
+            stats.stalls.listed = self.stalls.listed
+            stats._starts = self._starts
+            stats._earlier_graph = self._earlier_graph + [(it.at, rate) for it, rate in graph]
+            if len(stats._earlier_graph) > POINTS_MAX:
+                del stats._earlier_graph[1::2]
+        stats._starts.begin(now, step, self._step, self._usual_rate(graph))
         return stats
 
     def record_heartbeat(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._select_usual_speed(self._stage, groups)
         self._note_step(beat, now)
-        self._stalls.record_heartbeat(beat, now)
+        self.stalls.record_heartbeat(beat, now)
         self.saves.record_heartbeat(beat, now)
         self._note_full_speed(beat.full_speed)
         self._note_loss(beat, now)
@@ -156,8 +172,8 @@ class TrainingStats:
         if beat.step >= self._step:
             self._position.record_progress(beat.loop, is_new_step=beat.step > self._step)
         if beat.step > self._step:
-            if now > self._stepped_at + STALLED_S and (lost_s := self._current_stall_s(now)):
-                self._stalls.note_end(lost_s, self._job_time)
+            lost_s = self._current_stall_s(now) if now > self._stepped_at + STALLED_S else 0.0
+            self.stalls.note_step(lost_s, self._job_time, now)
             # If `_first_step` is 100, the time until step 101 includes the job's start. So the
             # durations are recorded only from step 101 on.
             if self._step > self._first_step:
@@ -166,6 +182,8 @@ class TrainingStats:
                 self._usual_speed.note_step(beat.step, now)
             self._step = beat.step
             self._stepped_at = now
+        has_stepped = beat.steps > 0 or self._step > self._first_step
+        self._starts.note_step(beat.step, has_stepped=has_stepped, now=now)
         if beat.step == self._step:
             # The members' clocks may differ, or be set. The job's beginning must not move.
             began_at = self._job_time.began_at or beat.job_time.began_at
@@ -174,7 +192,7 @@ class TrainingStats:
                 self._job_time = msgspec.structs.replace(
                     beat.job_time, began_at=began_at, until=until
                 )
-                self._stalls.note_totals(self._job_time)
+                self.stalls.note_totals(self._job_time)
 
     def _current_stall_s(self, now: float) -> float:
         if self._step == self._first_step or self._step == _NO_STEP:
@@ -183,7 +201,7 @@ class TrainingStats:
             expected = self._usual_rate(self._graph())
         else:
             expected = self._usual_speed.recent_steps_per_s
-        return self._stalls.current_s(self._stepped_at, expected, now)
+        return self.stalls.current_s(self._stepped_at, expected, now)
 
     def _graph(self) -> list[tuple[_Point, float]]:
         """Pair each point with the steps a second since the previous point."""
@@ -196,7 +214,8 @@ class TrainingStats:
 
     def _note_loss(self, beat: Heartbeat, now: float) -> None:
         if beat.loss is not None:
-            self.losses.record(Loss(*beat.loss), beat.peak_loss and Loss(*beat.peak_loss), now)
+            peak = beat.peak_loss and Loss(*beat.peak_loss)
+            self.losses.record(Loss(*beat.loss), peak, now, beat.nonfinite_since)
 
     def _sample(self, groups: int, now: float) -> None:
         """Record the step for the current speed, and add a point to the graph if one is due."""
@@ -215,6 +234,7 @@ class TrainingStats:
         its age in seconds, and the steps per second since the previous point.
         """
         graph = self._graph()
+        speeds = self._earlier_graph + [(point.at, rate) for point, rate in graph]
         saved_at = self.saves.saved_at
         return {
             "step": max(0, self._step),
@@ -227,11 +247,12 @@ class TrainingStats:
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
             "saves_to": self.saves.folder,
             "save_failure": self.saves.failure(now),
-            **self.anomalies.status(),
+            **self.anomalies.status(self._step),
             **self._position.status(),
             "time": msgspec.structs.asdict(self._job_time),
-            "stalls": {"past_s": self._stalls.past_s, "current_s": self._current_stall_s(now)},
-            "history": [[round(now - point.at, 1), round(rate, 3)] for point, rate in graph],
+            "stalls": self.stalls.status(now) | {"current_s": self._current_stall_s(now)},
+            "starts": self._starts.status(now),
+            "history": [[round(now - at, 1), round(rate, 3)] for at, rate in speeds],
         }
 
     @property

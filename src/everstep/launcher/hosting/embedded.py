@@ -56,19 +56,19 @@ def with_token(settings: JobSettings) -> JobSettings:
     LighthouseUnreachable if a separate lighthouse on this machine does not start in time.
     """
     endpoints = settings.endpoints
+    if settings.token is not None:
+        return settings
     if endpoints.is_lighthouse_in_an_agent:
         is_local = is_loopback(endpoints.lighthouse_bind)
+        token = local_lighthouses.own_token().encode() if is_local else None
     else:
-        if settings.token is None:
-            timeout_s = settings.rendezvous.connect_timeout
-            with leaving_on_signals(settings):
-                local_lighthouses.wait_for_start(
-                    endpoints.lighthouse or "", timeout_s, "--lighthouse or --rdzv-endpoint"
-                )
-        is_local = local_lighthouses.find(endpoints.lighthouse or "") is not None
-    if settings.token is not None or not is_local:
-        return settings
-    return dataclasses.replace(settings, token=local_lighthouses.own_token().encode())
+        url = endpoints.lighthouse or ""
+        timeout_s = settings.rendezvous.connect_timeout
+        with leaving_on_signals(settings):
+            local_lighthouses.wait_for_start(url, timeout_s, "--lighthouse or --rdzv-endpoint")
+        entry = local_lighthouses.find(url)
+        token = None if entry is None else local_lighthouses.token_of(entry)
+    return dataclasses.replace(settings, token=token)
 
 
 @contextlib.contextmanager

@@ -75,7 +75,11 @@ class AttemptTimer:
         self._stages[stage] = ranks[0]
         # The script may report its loss on some ranks only.
         if rank := next((it for it in ranks if it.has_loss), None):
-            self._change(losses=(Loss(rank.loss_step, rank.loss), Loss(rank.peak_step, rank.peak)))
+            self._change(
+                losses=(Loss(rank.loss_step, rank.loss), Loss(rank.peak_step, rank.peak)),
+                nonfinite_since=rank.nonfinite_since if rank.is_loss_nonfinite else None,
+                checks_weights=rank.checks_weights,
+            )
         if all(rank.has_left_loop for rank in ranks):
             in_loops = max(rank.counted_until_left for rank in ranks)
             self._steps_after_loops[stage] = max(0, counted.steps - in_loops)

@@ -120,18 +120,13 @@ const TONE = { training: "good", running: "good", finished: "good", left: "dim",
   stalled: "bad", "not training": "bad" };
 const toneOf = (state) => TONE[state] ?? "busy";
 
-function toneOfJob(summary) {
-  if (isStale(summary)) return "dim";
-  if (summary.ending?.outcome === "failed" || summary.conditions.length) return "bad";
-  if (summary.ending) return TONE[summary.ending.outcome] ?? "dim";
-  // Workers that merely run may be anywhere in their setup.
-  if (summary.state === "running" && !summary.has_stepped) return "dim";
-  return summary.is_degraded ? "busy" : toneOf(summary.state);
-}
-
-// A job's end stays true without a connection, and nothing else does.
-const isStale = (summary) => isOffline && !summary.ending;
-const headlineOf = (summary) => (isStale(summary) ? "NO CONNECTION" : summary.headline);
+// A job's end stays true in a saved report and without a connection, and nothing else does.
+const isLive = () => !report && !isOffline;
+const isStale = (summary) => !isLive() && !summary.ending;
+const toneOfJob = (summary) => (isStale(summary) ? "dim" : summary.tone);
+const headlineOf = (summary) => (!isStale(summary) ? summary.headline : report ? `SNAPSHOT: ${summary.headline}` : "NO CONNECTION");
+// The lighthouse's ages count back from the summary's time, which is not the present in a report.
+const dated = (text) => (report ? text.replace(/(\d (?:s|min|h|d)) ago\b/g, "$1 before the snapshot") : text);
 const andMore = (count, what) => count > 0 && h("p", { class: "dim" }, `and ${formatCount(count)} ${what}`);
 
 const isStepping = (summary) => ["training", "running"].includes(summary.state) && !summary.ending && !isOffline;
@@ -156,9 +151,9 @@ function headline(summary) {
   const formerly = summary.former_steps_per_s ? `, formerly ${speed(summary.former_steps_per_s)}` : "";
   return h("div", { class: "headline" },
     h("h1", { class: toneOfJob(summary) }, headlineOf(summary)),
-    isStale(summary) && h("span", {}, `last seen at ${clock(summary.at, Date.now() / 1000)}`),
+    isStale(summary) && !report && h("span", {}, `last seen at ${clock(summary.at, Date.now() / 1000)}`),
     summary.wanted > 0 && !summary.ending && !isOffline && !(summary.is_degraded && summary.training < summary.wanted) &&
-      h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups training"),
+      h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), isStepping(summary) ? " groups training" : " groups"),
     epochInWords(summary),
     summary.step_s_ago !== null &&
       h("span", {}, "step ", h("b", {}, formatCount(summary.step)),
@@ -166,7 +161,7 @@ function headline(summary) {
         summary.last_step && ` of ${formatCount(summary.last_step)}`),
     isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}${formerly}`) : ""),
-    summary.done_in_s !== null && !isOffline &&
+    summary.done_in_s !== null && isLive() &&
       h("span", {}, "done in ", h("b", {}, exactDuration(summary.done_in_s)),
         h("span", { class: "dim" }, ` ${dayAndTime(summary.at + summary.done_in_s)}`)),
     summary.has_had_spares && !summary.ending &&
@@ -175,7 +170,7 @@ function headline(summary) {
     summary.loss !== null &&
       h("span", { class: typeof summary.loss === "string" && "bad" }, "loss ", h("b", {}, short(summary.loss))),
     summary.saved_s_ago !== null && summary.state !== "finished" && !isOffline &&
-      h("span", {}, "checkpoint ", h("b", {}, duration(summary.saved_s_ago)), " ago"));
+      h("span", {}, "stored checkpoint ", h("b", {}, duration(summary.saved_s_ago)), report ? " before the snapshot" : " ago"));
 }
 
 // Where the time since the job's first step went.
@@ -216,7 +211,7 @@ function row(group, summary) {
   return h("tr", {},
     h("td", { "data-name": "group" }, groupName(group.name)),
     h("td", { "data-name": "on" }, group.host),
-    h("td", { class: isStale(summary) ? "dim" : toneOf(group.state) }, group.state),
+    h("td", { class: isStale(summary) || (isInQuorum && summary.state === "starting") ? "dim" : toneOf(group.state) }, group.state),
     h("td", { "data-name": "for" }, duration(summary.at - group.since)),
     h("td", { "data-name": "step", class: "number" },
       group.step === null ? "" : formatCount(group.step)),
@@ -278,7 +273,7 @@ function timeline(summary) {
   const hasTrained = groups.some((group) => group.turns.some(([, state]) => state === "training"));
   const legend = [["training", hasTrained ? "training" : "running"], ["recovering", "recovering"],
     ["planned", "planned restart"], ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]]
-    .filter(([name]) => name !== (hasGroups(summary) ? "planned" : "recovering"));
+    .filter(([name]) => name !== "recovering" || hasGroups(summary));
   return [
     h("h2", {}, `Timeline: ${duration(seconds)}`),
     h("div", { class: "lanes" }, groups.map((group) => lane(group, summary.at - seconds, summary.at)),
@@ -303,32 +298,52 @@ const MARKS = { failure: "a failure", restart: "a planned restart", rollback: "a
   stored: "a stored checkpoint", spike: "a spike", skip: "skipped data", gap: "not finite" };
 // A loss is a spike if it is this many times as far above the median as the curve's usual range is wide.
 const SPIKE_FACTOR = 10;
+// The first points of a curve are too few to tell a spike by.
+const BASELINE_POINTS = 5;
+// If this many points in a row are spikes, a second curve shows them on a logarithmic scale.
+const EXPLODED_POINTS = 2;
+// A curve is interrupted between two points that are this many times as far apart as their neighbors.
+const PAUSE_FACTOR = 2.5;
+const NEIGHBORS = 4;
 const LISTED_MAX = 10;
 
-// Draw a curve. `points` are [seconds ago, number or null for a gap, text], oldest first. `marks` are
-// [seconds ago, kind, text]. The y axis begins at `bottom`, or without one near the lowest number.
-function chart(title, points, summary, bottom, marks) {
+const quantile = (numbers, share) => numbers.toSorted((a, b) => a - b)[Math.floor(share * (numbers.length - 1))];
+
+// Return for each point whether nothing was reported for unusually long before it.
+function pauses(points) {
+  const distances = points.slice(1).map(([ago], i) => points[i][0] - ago);
+  const usual = (i) => quantile(distances.slice(Math.max(0, i - NEIGHBORS), i + NEIGHBORS + 1), 0.5);
+  return [false, ...distances.map((distance, i) => distance > PAUSE_FACTOR * usual(i))];
+}
+
+// Draw a curve. `points` are [seconds ago, number or null if it is not finite, text], oldest first.
+// `marks` are [seconds ago, kind, text]. The y axis begins at `bottom`, or without one near the lowest
+// number. `isLeftOut(i)` hides a point, and `label` writes a level of the y axis.
+function chart(title, points, summary, marks, { bottom, isLeftOut = () => false, label = compact } = {}) {
   if (points.length < 3) return [];
   const oldest = shownSeconds(summary);
-  const numbers = points.map(([, number]) => number).filter((number) => number !== null);
+  const isDrawn = points.map(([, number], i) => number !== null && !isLeftOut(i));
+  const numbers = points.filter((_, i) => isDrawn[i]).map(([, number]) => number);
   const levels = numbers.length ? ticks(bottom ?? Math.min(...numbers), Math.max(...numbers)) : ticks(0, 1);
   const [low, high] = [levels.at(-1), levels[0]];
   // The picture is 1000 wide and 100 high. It is stretched to fit, so the labels are HTML beside it.
   const x = (ago) => (1000 * (1 - ago / oldest)).toFixed(1);
   const y = (number) => (100 * (high - number) / (high - low)).toFixed(1);
+  const followsPause = pauses(points);
   // A piece of the curve begins with a line of no length, so that a single point shows as a dot.
-  const path = points.map(([ago, number], i) => (number === null ? ""
-    : `${(points[i - 1]?.[1] ?? null) === null ? `M${x(ago)} ${y(number)}` : ""}L${x(ago)} ${y(number)}`));
+  const path = points.map(([ago, number], i) => (!isDrawn[i] ? ""
+    : `${!isDrawn[i - 1] || followsPause[i] ? `M${x(ago)} ${y(number)}` : ""}L${x(ago)} ${y(number)}`));
   const grid = [...levels.map((level) => `M0 ${y(level)}H1000`), ...axisTimes(oldest).map((ago) => `M${x(ago)} 0V100`)];
   // Each point has the area up to the next one, which shows its text under the pointer.
+  const until = (i) => (followsPause[i + 1] ?? true ? points[i] : points[i + 1])[0];
   const areas = points.map(([ago, number, text], i) => text && h("rect", { class: number === null ? "gap" : "point",
-    x: x(ago), y: 0, height: 100, width: Math.max(2, x(points[i + 1]?.[0] ?? ago) - x(ago)).toFixed(1) }, h("title", {}, text)));
+    x: x(ago), y: 0, height: 100, width: Math.max(2, x(until(i)) - x(ago)).toFixed(1) }, h("title", {}, text)));
   const shown = marks.filter(([ago]) => ago <= oldest);
-  const kinds = new Set([...shown.map(([, kind]) => kind), numbers.length < points.length && "gap"]);
+  const kinds = new Set([...shown.map(([, kind]) => kind), points.some(([, number]) => number === null) && "gap"]);
   const legend = Object.entries(MARKS).filter(([kind]) => kinds.has(kind));
   return h("div", { class: "chart" },
     h("h2", {}, title, legend.map(([kind, text]) => h("small", { class: kind }, `${kind === "gap" ? "▒" : "┆"} ${text}`))),
-    h("div", { class: "y-axis" }, levels.map((level) => h("span", {}, compact(level)))),
+    h("div", { class: "y-axis" }, levels.map((level) => h("span", {}, label(level)))),
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
       areas,
       h("path", { class: "grid", d: grid.join("") }),
@@ -345,13 +360,23 @@ function incidentMarks({ incidents: all, at: now }) {
   });
 }
 
-// Return the loss above which a value would flatten the rest of the curve.
+// Return the loss above which a value would flatten these.
 function spikeLimit(numbers) {
-  const sorted = [...numbers].sort((a, b) => a - b);
-  const [low, median, high] = [0.1, 0.5, 0.75].map((share) => sorted[Math.floor(share * (sorted.length - 1))]);
+  const [low, median, high] = [0.1, 0.5, 0.75].map((share) => quantile(numbers, share));
   // A training begins with its highest losses, which belong to the curve.
   const start = Math.min(...numbers.slice(0, 2));
-  return median + SPIKE_FACTOR * Math.max(high - low, Math.abs(median) / 2, (start - median) / 2);
+  return median + SPIKE_FACTOR * (Math.max(high - low, Math.abs(median) / 2, (start - median) / 2) || Infinity);
+}
+
+// Return a limit for each loss, by the losses before it that are no spikes. So an explosion of any length raises none.
+function spikeLimits(losses) {
+  const baseline = [];
+  const first = losses.filter(Number.isFinite).slice(0, BASELINE_POINTS);
+  return losses.map((loss) => {
+    const limit = spikeLimit(baseline.length < BASELINE_POINTS ? first : baseline);
+    if (Number.isFinite(loss) && loss <= limit) baseline.push(loss);
+    return limit;
+  });
 }
 
 // List the latest items in one line.
@@ -362,12 +387,14 @@ function latestOf(what, items, after = "") {
 
 function lossChart(summary) {
   const isNumber = (loss) => typeof loss === "number";
-  const limit = spikeLimit(summary.losses.map(([, , loss]) => loss).filter(isNumber));
+  const limits = spikeLimits(summary.losses.map(([, , loss]) => loss));
   const at = (step, loss) => `${short(loss)} at step ${formatCount(step)}`;
   // A point has the latest loss of its interval, and the highest one (core/status/loss_curve.py).
-  const points = summary.losses.filter(([, , loss]) => !(loss > limit))
-    .map(([ago, step, loss]) => [ago, isNumber(loss) ? loss : null, at(step, loss)]);
-  const spikes = summary.losses.filter(([, , loss, , peak]) => isNumber(loss) && (peak > limit || !isNumber(peak)))
+  const points = summary.losses.map(([ago, step, loss]) => [ago, isNumber(loss) ? loss : null, at(step, loss)]);
+  const isLeftOut = (i) => i >= 0 && points[i][1] !== null && points[i][1] > limits[i];
+  // Of several spikes in a row, only the first is marked. Nor is the end of a gap.
+  const spikes = summary.losses.filter(([, , loss, , peak], i) =>
+    isNumber(loss) && (isNumber(peak) ? peak > limits[i] : points[i - 1]?.[1] !== null) && !isLeftOut(i - 1))
     .map(([ago, , , step, peak]) => [ago, "spike", at(step, peak)]);
   const gaps = summary.losses.flatMap(([, , loss, step], i) => {
     const before = summary.losses[i - 1];
@@ -382,9 +409,13 @@ function lossChart(summary) {
     const point = summary.losses.findLast(([, reached], i) => reached >= step && (summary.losses[i - 1]?.[1] ?? reached - 1) < step);
     return point ? [[point[0], "skip", text]] : [];
   });
-  const curve = chart("Loss", points, summary, undefined, [...storedMarks, ...incidentMarks(summary), ...spikes, ...skipMarks]);
-  return [curve, latestOf("Spikes", spikes.map(([, , text]) => text)), latestOf("Not finite", gaps),
-    points.length > 0 && latestOf("Skipped steps", skipped.map(({ step }) => formatCount(step))),
+  const marks = [...storedMarks, ...incidentMarks(summary), ...skipMarks];
+  const hasExploded = points.some((_, i) => Array.from({ length: EXPLODED_POINTS }, (_, back) => i - back).every(isLeftOut));
+  const logarithms = points.map(([ago, loss, text]) => [ago, loss === null ? null : Math.log10(loss), text]);
+  return [chart("Loss", points, summary, [...marks, ...spikes], { isLeftOut }),
+    hasExploded && chart("Loss, on a logarithmic scale", logarithms, summary, marks,
+      { isLeftOut: (i) => !Number.isFinite(logarithms[i][1]), label: (level) => short(10 ** level) }),
+    latestOf("Spikes", spikes.map(([, , text]) => text)), latestOf("Not finite", gaps),
     points.length > 0 && latestOf("Stored steps", stored.map(({ step }) => formatCount(step)),
       ". `everstep checkpoints` lists those that remain.")];
 }
@@ -394,17 +425,17 @@ function charts(summary) {
   const fastest = Math.max(...summary.history.map(([, rate]) => rate));
   const [size, unit] = UNITS.findLast(([size]) => fastest * size >= 1) ?? [1, "s"];
   const speeds = summary.history.map(([ago, rate]) => [ago, rate * size]);
-  return h("div", {}, chart(`Speed in steps/${unit}`, speeds, summary, 0, incidentMarks(summary)), lossChart(summary));
+  return h("div", {}, chart(`Speed in steps/${unit}`, speeds, summary, incidentMarks(summary), { bottom: 0 }), lossChart(summary));
 }
 
 function incidents(summary) {
-  if (!summary.incidents.length) {
-    return h("p", { class: "dim" }, `No ${hasGroups(summary) ? "group" : "worker"} has failed since ${clock(summary.incidents_since, summary.at)}.`);
-  }
+  const none = !summary.incidents.length &&
+    h("p", { class: "dim" }, `No ${hasGroups(summary) ? "group" : "worker"} has failed since ${clock(summary.incidents_since, summary.at)}.`);
+  const all = [...summary.incidents, ...summary.stalls].sort((a, b) => b.at - a.at);
   const item = (incident) => h("li", {}, h("time", {}, clock(incident.at, summary.at)),
     h("span", {}, incident.text, incident.log && h("small", {}, ` Log: ${incident.log}`), " ",
       incident.has_last_words && h("button", { onclick: () => showIncident(summary.job, incident) }, "traceback")));
-  return [h("ol", { class: "incidents" }, summary.incidents.map(item)),
+  return [h("ol", { class: "incidents" }, all.map(item)), none,
     andMore(summary.incident_count - summary.incidents.length, "earlier, which are not listed")];
 }
 
@@ -427,10 +458,12 @@ function showJob(summary) {
   const stop = () => confirmThen(question, "stop", { job });
   show(
     headline(summary),
+    report && isStale(summary) && h("p", {}, h("b", {}, `This is a snapshot of ${new Date(summary.at * 1000).toLocaleString()}.`),
+      " The job had not ended then, and this page does not update."),
     summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
-    reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, reasonOf(summary)),
+    reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, dated(reasonOf(summary))),
     // The first lines are the open conditions.
-    summary.about_steps.map((line, i) => h("p", { class: i < summary.conditions.length && "bad" }, line)),
+    summary.about_steps.map((line, i) => h("p", { class: i < summary.conditions.length && "bad" }, dated(line))),
     goodput(summary),
     summary.slow.slice(0, SHOWN_MAX).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
     andMore(summary.slow.length - SHOWN_MAX, "more stragglers"),
@@ -638,7 +671,7 @@ function takeKeyFromAddress() {
 document.getElementById("job").textContent = job;
 if (report) {
   showJob(report.summary);
-  document.getElementById("link").textContent = `as of ${new Date(report.summary.at * 1000).toLocaleString()}`;
+  document.getElementById("link").textContent = `snapshot as of ${new Date(report.summary.at * 1000).toLocaleString()}`;
 } else {
   setInterval(showConnection, 1000);
   // If only the key is new, a pasted address does not load the page again.

@@ -8,6 +8,9 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 - an entry for each agent whose lighthouse runs in another agent, named after the port and its pid;
 - the *reports* (saved dashboards) of the last jobs that ended, and the names of those without one;
 - the files of known_nodes.py and of launcher/earlier_runs.py.
+
+`everstep lighthouse` serves jobs from any shell, whatever its TMPDIR. So it also keeps its entry and
+its token in the *home folder*, ~/.local/state/everstep/HOST.
 """
 
 import contextlib
@@ -19,18 +22,23 @@ import socket
 import stat
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
 
 from everstep.errors import ConfigError, LighthouseUnreachable
+from everstep.settings.config import state_home
 from everstep.settings.hosts import is_loopback
+from everstep.settings.tokens import read_token_file
 
 CONNECT_TIMEOUT_S = 1.0
 WARN_AFTER_S = 2.0
 POLL_S = 0.05
 REPORTS_MAX = 20
+# Entries are named after ports. The name of a report or a token may begin with a digit too.
+_ENTRIES = "[0-9]*[0-9]"
 
 log = logging.getLogger("everstep.link")
 
@@ -47,7 +55,7 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     # The job's `--rdzv-endpoint` addresses. Each of its agents has its own entry.
     # Entries with the same job id and endpoints belong to one job.
     endpoints: tuple[str, ...] = ()
-    # The absolute path of the job's token file, if the user gave one.
+    # The absolute path of the token file that the user gave, or that `everstep lighthouse` keeps.
     token_file: str = ""
     # False if `url` belongs to another agent, which usually runs on another machine.
     is_hosted_here: bool = True
@@ -55,20 +63,71 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     is_separate: bool = False
 
 
-def own_token() -> str:
-    """Return the token of this user's local lighthouses, and make it first if there is none.
+def own_token(default: str = "") -> str:
+    """Return the token of this user's local lighthouses. If there is none, store `default` or a new one.
 
     Raises ConfigError if the folder is unusable.
     """
     path = _folder() / "token"
     if not path.exists():
-        candidate = _write_temporary(path, secrets.token_urlsafe(32).encode())
+        candidate = _write_temporary(path, (default or secrets.token_urlsafe(32)).encode())
         # Two agents may get here at once. Unlike a rename, `os.link` fails if the file exists, so
         # the first agent's token stays, and both read it below.
         with contextlib.suppress(FileExistsError):
             os.link(candidate, path)
         candidate.unlink()
     return path.read_text(encoding="utf-8")
+
+
+def separate_token(port: int) -> str:
+    """Return the token for an `everstep lighthouse` at this port. Raises ConfigError.
+
+    Running jobs may have the token of the last lighthouse there. If none was kept, it is the one
+    under TMPDIR, which is also where the jobs of release 0.10 look.
+    """
+    try:
+        kept = (_home_folder() / f"{port}.token").read_text(encoding="utf-8")
+    except ConfigError, FileNotFoundError:
+        kept = ""
+    own = own_token(default=kept)
+    return kept or own
+
+
+@contextlib.contextmanager
+def announced_separate(url: str, token: str, *, keeps_token: bool) -> Iterator[None]:
+    """Let this user's processes find an `everstep lighthouse` and its token. Raises ConfigError."""
+    entry = LocalLighthouse(url=url, job_id="default", is_separate=True)
+    with contextlib.ExitStack() as at_end:
+        try:
+            path = _home_folder() / str(urlsplit(url).port)
+            token_file = path.with_suffix(".token")
+            write_file(token_file, token.encode())
+            if not keeps_token:
+                at_end.callback(token_file.unlink, missing_ok=True)
+            entry = msgspec.structs.replace(entry, token_file=str(token_file))
+            write_file(path, msgspec.json.encode(entry))
+            at_end.callback(path.unlink, missing_ok=True)
+        except ConfigError as error:
+            log.warning("only jobs with the same TMPDIR can use this lighthouse: %s", error)
+        announce(entry)
+        at_end.callback(forget, entry)
+        yield
+
+
+def separate_lighthouses() -> list[LocalLighthouse]:
+    """Return the entry of each `everstep lighthouse` that this user runs here without a token."""
+    paths = list(_folder().glob(_ENTRIES))
+    with contextlib.suppress(ConfigError):
+        paths += _home_folder(create=False).glob(_ENTRIES)
+    entries = filter(None, map(_read_entry, paths))
+    return list({it.url: it for it in entries if it.is_separate and _is_alive(it)}.values())
+
+
+def token_of(entry: LocalLighthouse) -> bytes:
+    """Return the token that Everstep has made for this private lighthouse. Raises ConfigError."""
+    if entry.is_separate and entry.token_file:
+        return read_token_file(Path(entry.token_file))
+    return own_token().encode()
 
 
 def is_own(token: bytes) -> bool:
@@ -97,6 +156,9 @@ def find(url: str) -> LocalLighthouse | None:
     if not is_loopback(urlsplit(url).hostname or ""):
         return None
     entry = _read_entry(_entry_path(url))
+    if entry is None or not _is_alive(entry):
+        port = urlsplit(url).port
+        entry = next((it for it in separate_lighthouses() if urlsplit(it.url).port == port), entry)
     return entry if entry is not None and entry.is_private else None
 
 
@@ -131,9 +193,7 @@ def token_for(url: str) -> bytes | None:
         # If the folder is unusable, no agent can have announced itself in it.
         return None
     # An agent that was killed leaves its entry, and another lighthouse may have the port by now.
-    if entry is None or not Path(f"/proc/{entry.pid}").exists():
-        return None
-    return own_token().encode()
+    return token_of(entry) if entry is not None and _is_alive(entry) else None
 
 
 def running(job_id: str | None = None) -> list[LocalLighthouse]:
@@ -143,13 +203,11 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     if its agent has ended.
     """
     found: dict[object, LocalLighthouse] = {}
-    # Entries are named after ports, so their names begin and end with a digit. The names of reports
-    # may begin with a digit too, but they end in ".html".
-    for path in sorted(_folder().glob("[0-9]*[0-9]")):
+    for path in sorted(_folder().glob(_ENTRIES)):
         entry = _read_entry(path)
         if entry is None or entry.is_separate:
             continue
-        if not entry.is_hosted_here and not Path(f"/proc/{entry.pid}").exists():
+        if not entry.is_hosted_here and not _is_alive(entry):
             path.unlink(missing_ok=True)
         elif _is_listening(entry.url):
             # Each job is returned once. All its agents here have entries, which
@@ -266,6 +324,10 @@ def _modified_at(path: Path) -> int:
         return 0
 
 
+def _is_alive(entry: LocalLighthouse) -> bool:
+    return Path(f"/proc/{entry.pid}").exists()
+
+
 def _is_listening(url: str) -> bool:
     parts = urlsplit(url)
     try:
@@ -303,22 +365,35 @@ def _entry_path(url: str) -> Path:
 
 
 def _folder() -> Path:
-    """Return the folder, and make it if need be. Raises ConfigError unless it is this user's alone.
+    """Return the folder, and make it if need be. Raises ConfigError unless it is this user's alone."""
+    return _private(temporary_folder() / f"everstep-{os.getuid()}", "TMPDIR")
 
-    Whoever can write there could redirect this user's commands to a lighthouse of their own.
-    """
-    folder = temporary_folder() / f"everstep-{os.getuid()}"
+
+def _home_folder(*, create: bool = True) -> Path:
+    """Return the home folder. Raises ConfigError unless it exists, and is this user's alone."""
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
+        # Several machines may share a home directory.
+        folder = state_home() / "everstep" / socket.gethostname()
+    except RuntimeError as error:
+        raise ConfigError("this user has no home directory: set XDG_STATE_HOME") from error
+    return _private(folder, "XDG_STATE_HOME", create=create)
+
+
+def _private(folder: Path, variable: str, *, create: bool = True) -> Path:
+    """Check the folder. Whoever can write there could redirect commands to their own lighthouse."""
+    try:
+        if create:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         status = folder.lstat()
     except OSError as error:
         raise ConfigError(
-            f"{folder} cannot be created: {error.strerror}; set TMPDIR to a directory that you own"
+            f"{folder} cannot be created: {error.strerror}; set {variable} to a directory that you own"
         ) from error
     is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or is_open_to_others:
         raise ConfigError(
-            f"{folder} must be a directory that only you can access: remove it, or set TMPDIR to another"
+            f"{folder} must be a directory that only you can access: remove it, or set {variable} "
+            "to another"
         )
     return folder
 

@@ -7,6 +7,9 @@ The job may be saving meanwhile, and some of its groups may be out of reach. So 
    after that goes into a subfolder, from which no job resumes automatically.
 3. The later checkpoints move into `set-aside-N`, which is a folder of checkpoints like any other.
 
+A rollback to a checkpoint in `set-aside-N` undoes an earlier one. It first moves that folder's
+checkpoints back, in place of those that the job has saved since.
+
 The folder belongs to the history that has *claimed* it last, with a marker file. A save first
 announces itself with an *Intent* file. It then writes the data, a *Proof* file with its checksums,
 and torch's index (METADATA), which makes it complete. Finally it deletes the Intent.
@@ -14,9 +17,10 @@ and torch's index (METADATA), which makes it complete. Finally it deletes the In
 An interrupted rollback loses nothing, and the same command completes it.
 """
 
+import contextlib
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -33,7 +37,7 @@ from everstep.replica_groups.checkpoints.ownership import (
     subfolder_of,
     subfolders_among,
 )
-from everstep.replica_groups.checkpoints.reading import Checkpoint
+from everstep.replica_groups.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.replica_groups.engine.reductions.sample_sources import SkippedData
 from everstep.storage.file_system import RETRY_S, Storage, StorageFailed
 
@@ -90,36 +94,82 @@ class CheckpointFolder:
         """Return the URLs of the subfolders from which a starting job might resume."""
         return [self._storage.url_of(name) for name in possible_successors(self._storage)]
 
-    def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None:
-        """Make the checkpoint of `step` the newest. `say` gets a line for each one that moves."""
+    def roll_back(
+        self, step: int, skip_steps: int, say: Callable[[str], None], set_aside_in: str = ""
+    ) -> tuple[str, int] | None:
+        """Make the checkpoint of `step` the newest. `say` gets a line for each one that moves.
+
+        `set_aside_in` is its subfolder, if a rollback has moved it. Return the name and the
+        `--skip-steps` of the checkpoint that was in use, or None if those stay the same.
+        """
         storage = self._storage
-        chosen = self._usable_checkpoint(step)
+        chosen = self._usable_checkpoint(step, set_aside_in)
         if skip_steps and not _has_position_in_data(chosen):
             raise ConfigError(
                 f"{chosen.url} has no es.DistributedSampler or es.ShardedLoader, and Everstep "
                 "cannot skip the data of the script's own loader. Remove --skip-steps, and skip "
                 "those batches in the script"
             )
+        former = self._in_use()
         storage.delete(f"{chosen.folder}/{files.SKIPPED_DATA}")
         rollback = Rollback(files.VERSION, chosen.index_digest, skip_steps)
         storage.put(f"{chosen.folder}/{files.ROLLBACK}", msgspec.json.encode(rollback))
+        # This has the new folder of each step that is set aside.
+        moved: dict[int, str] = {}
+        if set_aside_in:
+            Ownership(storage, new_rollback_history(), is_first_rank=True).claim(is_resumed=True)
+            moved = self._bring_back(step, set_aside_in, say)
         # The job may have been deleting it at that moment.
         self._usable_checkpoint(step)
         for _ in range(TRIES_MAX):
             ownership = Ownership(storage, new_rollback_history(), is_first_rank=True)
             ownership.claim(is_resumed=True)
-            self._set_aside_after(step, say)
+            moved = self._set_aside_after(step, say) | moved
             if claimants_among(storage.list())[-1:] == [ownership.history]:
-                return
+                if former is None or (former == (step, skip_steps) and step not in moved):
+                    return None
+                former_step, former_skip_steps = former
+                return moved.get(former_step, str(former_step)), former_skip_steps
         raise ConfigError(
             f"a job keeps starting from {self.url}, so the rollback is not complete. Stop that "
             "job, and repeat this command"
         )
 
-    def _usable_checkpoint(self, step: int) -> Checkpoint:
-        checkpoint = Checkpoint.at(self._storage, "", step)
+    def _in_use(self) -> tuple[int, int] | None:
+        """Return the step from which a job would resume, and the steps whose data it would skip."""
+        step = best_of(self._standings())
+        if step is None:
+            return None
+        rollback = Checkpoint.at(self._storage, "", step).rollback
+        return step, rollback.skip_steps if rollback else 0
+
+    def _standings(self) -> Iterator[tuple[int, Standing]]:
+        for step in files.steps_among(self._storage.list()):
+            checkpoint = Checkpoint.at(self._storage, "", step)
+            # A job would not resume from a damaged checkpoint either.
+            with contextlib.suppress(Damaged):
+                if checkpoint.is_complete:
+                    checkpoint.check_sizes()
+                    yield step, checkpoint.standing
+
+    def _bring_back(self, step: int, subfolder: str, say: Callable[[str], None]) -> dict[int, str]:
+        """Move the subfolder's steps up to `step` back. Return what was set aside in their place."""
+        storage = self._storage
+        returning = sorted(it for it in files.steps_among(storage.list(subfolder)) if it <= step)
+        # The trainings have parted at the checkpoint that the earlier rollback has chosen.
+        earlier = (it for it in files.steps_among(storage.list()) if it < returning[0])
+        chosen = (it for it in earlier if files.ROLLBACK in storage.list(files.step_folder("", it)))
+        moved = self._set_aside_after(next(chosen, returning[0] - 1), say)
+        for each in returning:
+            self._move(Checkpoint.at(storage, subfolder, each), files.step_folder("", each))
+            say(f"step {each} is moved back from {storage.url_of(subfolder)}")
+        return moved
+
+    def _usable_checkpoint(self, step: int, subfolder: str = "") -> Checkpoint:
+        checkpoint = Checkpoint.at(self._storage, subfolder, step)
         if not checkpoint.is_complete:
-            raise ConfigError(f"{self.url} has no checkpoint of step {step}. {self._others(step)}")
+            url = self._storage.url_of(subfolder) if subfolder else self.url
+            raise ConfigError(f"{url} has no checkpoint of step {step}. {self._others(step)}")
         try:
             checkpoint.check_sizes()
             # Reading terabytes is slow, so verify the data only if a job has found it damaged.
@@ -144,8 +194,10 @@ class CheckpointFolder:
             )
         return f"The nearest checkpoints are at steps {', '.join(map(str, shown))}"
 
-    def _set_aside_after(self, step: int, say: Callable[[str], None]) -> None:
+    def _set_aside_after(self, step: int, say: Callable[[str], None]) -> dict[int, str]:
+        """Move the later checkpoints to a new subfolder, and return the new folder of each step."""
         storage = self._storage
+        moved = {}
         names = storage.list()
         aside = next(it for n in itertools.count(1) if (it := f"set-aside-{n}") not in names)
         # The newest goes last, so that a job which starts meanwhile resumes from none in between.
@@ -153,7 +205,7 @@ class CheckpointFolder:
             checkpoint = Checkpoint.at(storage, "", later)
             # Unlike `is_complete`, this also covers a finished save that has since lost its index.
             if checkpoint.was_completed:
-                new_folder = files.step_folder(aside, later)
+                new_folder = moved[later] = files.step_folder(aside, later)
                 self._move(checkpoint, new_folder)
                 say(f"step {later} is moved to {storage.url_of(new_folder)}")
             elif files.intents_among(checkpoint.size_by_file):
@@ -163,11 +215,13 @@ class CheckpointFolder:
                     storage.write(
                         f"{checkpoint.folder}/{files.bad_mark_name(history)}", lambda _: None
                     )
+        return moved
 
     def _move(self, checkpoint: Checkpoint, new_folder: str) -> None:
         """Move a checkpoint so that it is complete in one of the two places at every moment."""
         storage = self._storage
-        if storage.rename_folder(checkpoint.folder, new_folder):
+        # An unfinished save may have left files in the new folder, which prevent a rename.
+        if not storage.list(new_folder) and storage.rename_folder(checkpoint.folder, new_folder):
             return
 
         def copy(name: str) -> None:

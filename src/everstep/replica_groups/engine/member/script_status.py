@@ -95,6 +95,7 @@ class ScriptStatus:
             section=redacted(beat.section),
             loss=self._losses.latest,
             peak_loss=self._losses.peak,
+            nonfinite_since=self._losses.nonfinite_since,
             saves_to=self._saves_to,
             is_rolled_back=self._is_rolled_back,
             anomalies=self._anomalies,

@@ -207,7 +207,8 @@ class Diagnosis:
             keeps_order=keeps_order,
         )
         self._log.note(resolution, step, runtime)
-        runtime.status.note_anomalies(skips=suspect_batches.skips)
+        aborts = suspect_batches.unusual_aborts(exchanged.rank_reports)
+        runtime.status.note_anomalies(skips=suspect_batches.skips, aborts_in_a_row=aborts)
         if resolution.stop or resolution.excluded:
             await_all(stepper)
         if resolution.stop:
