@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import everstep
-from everstep.memory.options import DEFAULTS, SavingOptions
+from everstep.memory.options import DEFAULTS, SavingOptions, ScriptOptions
 
 SIGNATURE_WIDTH = 100
 
@@ -204,9 +204,10 @@ def _from_source(name: str) -> Iterator[str]:
     definition = _child(ast.parse(file.read_text(encoding="utf-8")), name.rpartition(".")[2])
     is_class = isinstance(definition, ast.ClassDef)
     arguments = (_child(definition, "__init__") if is_class else definition).args
-    if arguments.kwarg and ast.unparse(arguments.kwarg.annotation) == "Unpack[SavingOptions]":
+    kinds = {f"Unpack[{it.__name__}]": it for it in (SavingOptions, ScriptOptions)}
+    if arguments.kwarg and (kind := kinds.get(ast.unparse(arguments.kwarg.annotation))):
         arguments.kwarg = None
-        for keyword in _keywords_of(SavingOptions):
+        for keyword in _keywords_of(kind):
             arguments.kwonlyargs.append(ast.arg(keyword.name))
             arguments.kw_defaults.append(ast.parse(repr(keyword.default), mode="eval").body)
     for node in ast.walk(arguments):

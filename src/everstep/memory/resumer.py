@@ -432,6 +432,10 @@ class PendingResume:
         """Call this before any load, once the session follows the script's variables."""
         self._stage.schedule.undo_late_schedulers(self._saved.schedule_record())
         self._loader.find_changes(self.plan, are_objects_restored=self._are_objects_restored)
+        self.pass_record(script)
+
+    def pass_record(self, script: ScriptState) -> None:
+        """Tell the search which variables the checkpoint has."""
         resize = self._stage.sizes.resize
         resume = Resume(
             record=self._saved.found,
@@ -474,14 +478,12 @@ class PendingResume:
         ranks_ratio = 1.0 if resize is None else resize.former_size / stage.peers.world_size
 
         self._load_finally(without, read_changes)
-        if self._script is not None:
+        if (variables := session.variables) is not None:
             why_incomplete = saved.why_incomplete if plan.refuses_incomplete else ""
-            if why := self._script.finish_resume(
-                why_incomplete, plan, is_resized=resize is not None
-            ):
+            if why := variables.finish_resume(why_incomplete, plan, is_resized=resize is not None):
                 self.wrong.refuse(why)
             elif plan.keeps_refusal:
-                self._script.lacked = saved.why_incomplete
+                variables.lacked = saved.why_incomplete
         record = saved.schedule_record()
         stage.schedule.complete_load(record, self._loader.overrides() + apply_changes())
         if plan.applies_edits:
@@ -534,7 +536,9 @@ class PendingResume:
         stage.skips.show_no_data()
         self._resumer.note_use()
         stage.files.restore(self._saved.files, self._session.step)
-        self._loader.load(without, self._script, is_final=True, read_changes=read_changes)
+        self._loader.load(
+            without, self._session.variables, is_final=True, read_changes=read_changes
+        )
         set_states(self._session.objects.generators(), stage.sizes.resume(self._saved))
         stage.saved = None
-        self._loader.keep_if_incomplete(self._script)
+        self._loader.keep_if_incomplete(self._session.variables)

@@ -175,12 +175,19 @@ class Rates(pl.Callback):
             print(optimizer.param_groups[0]["lr"], file=rates)
 
 
-class Forgetful(pl.Callback):
+class Unfreezing(pl.Callback):
     def __init__(self):
         self.batches = 0
 
-    def on_train_batch_end(self, *_):
+    def on_train_start(self, trainer, module):
+        module.backbone.requires_grad_(False)
+
+    def on_train_batch_end(self, trainer, module, *_):
+        self.trainer = trainer
         self.batches += 1
+        module.head.bias.data *= 1 - 0.1 / self.batches
+        if self.batches == 3:
+            module.backbone.requires_grad_(True)
 
 
 class Hooked(pl.Callback):
@@ -231,7 +238,7 @@ class DeepSpeedOnCpus(pl.strategies.DeepSpeedStrategy):
 CALLBACKS = {
     "average": Average,
     "saved_average": SavedAverage,
-    "forgetful": Forgetful,
+    "unfreezing": Unfreezing,
     "hooked": Hooked,
     "buggy": Buggy,
     "finetuning": lambda: pl.callbacks.BackboneFinetuning(1),
@@ -283,7 +290,9 @@ def train(attempt):
     if not get("plain"):
         callbacks.append(
             MemoryCheckpointCallback(
-                {"given": module.given} | attempt.own_objects(), **attempt.options
+                {"given": module.given} | attempt.own_objects(),
+                ignore=["self.attempt"],
+                **attempt.options,
             )
         )
     devices = int(os.environ["WORLD_SIZE"])

@@ -1,6 +1,7 @@
 """checkpoint_in_memory gives the weights, logs and files of an undisturbed Trainer."""
 
 import importlib.util
+import re
 
 import pytest
 
@@ -84,7 +85,7 @@ def test_state_that_would_be_lost_is_named_before_anything_fails(jobs):
     log = jobs.run(own_state="forgotten")
     assert "does not call Counting._load_optimizer_and_scheduler()" in log
     assert "training changes Counting.batches, which" in log
-    assert "training changes Average.average, which" in log
+    assert re.search("variables of the script: .*trainer.Average.0.average", log)
 
 
 def test_the_repeated_step_reveals_state_that_was_lost(jobs):

@@ -116,10 +116,11 @@ def test_a_hook_that_raises_ends_the_job_instead_of_beginning_anew(jobs):
 
 
 @pytest.mark.extra
-def test_state_that_would_be_lost_is_named_before_anything_fails(jobs):
-    log = jobs.run(callbacks=["forgetful", "average"])
-    assert "training changes Average.shadow," in log
-    assert "training changes Forgetful.batches," in log
+def test_plain_attributes_of_callbacks_and_an_unfrozen_layer_are_restored(jobs):
+    plan = {"callbacks": ["unfreezing", "average"]}
+    log = jobs.run(kills=[8], **plan)
+    assert "trainer.Unfreezing.0.batches" in log
+    jobs.assert_undisturbed(**plan)
 
 
 @pytest.mark.extra

@@ -1333,28 +1333,23 @@ OF_RESIZES = {
 }
 
 OF_TRAINERS = {
-    "give a Trainer's callback a state": Remedy(
-        "training changes Shrink.steps.* define state_dict\\(\\) and load_state_dict\\(\\)",
+    "keep the count of a Trainer's subclass in a dict": Remedy(
+        "training changes Annealing.batches.* or keep the state in a dict that you pass as `objects`",
         """
-          from transformers import Trainer, TrainerCallback, TrainingArguments
+          from transformers import Trainer, TrainingArguments
           from everstep.integrations.huggingface import checkpoint_in_memory
-          class Regression(torch.nn.Sequential):
-              def forward(self, x):
-                  return {"loss": loss_of(self[0], x)}
-          class Shrink(TrainerCallback):
-              def __init__(self):
-                  self.steps = 0
-              def on_step_end(self, *args, **kwargs):
-                  self.steps += 1
-                  model.bias.data *= 1 - 0.1 / self.steps
-        +     def state_dict(self):
-        +         return {"steps": self.steps}
-        +     def load_state_dict(self, state):
-        +         self.steps = state["steps"]
-          arguments = TrainingArguments("own", max_steps=STEPS, use_cpu=True, save_strategy="no", report_to="none")
-          data = [{"x": it} for it in DATA]
-          trainer = Trainer(Regression(model), arguments, train_dataset=data, callbacks=[Shrink()])
-          checkpoint_in_memory(trainer, **OPTIONS)
+          state = {"batches": 0}
+          class Annealing(Trainer):
+              batches = 0
+              def compute_loss(self, model, inputs, **_):
+        -         count = self.batches = self.batches + 1
+        +         count = state["batches"] = state["batches"] + 1
+                  return loss_of(model, inputs["x"] / count)
+          arguments = TrainingArguments(
+              "own", max_steps=STEPS, use_cpu=True, save_strategy="no", report_to="none", remove_unused_columns=False
+          )
+          trainer = Annealing(model, arguments, train_dataset=[{"x": it} for it in DATA])
+          checkpoint_in_memory(trainer, {"state": state}, **OPTIONS)
           trainer.train()
         """,
         needs_library=True,
@@ -1381,49 +1376,6 @@ OF_TRAINERS = {
           trainer = Annealing(model, arguments, train_dataset=[{"x": it} for it in DATA])
           checkpoint_in_memory(trainer, **OPTIONS)
           trainer.train()
-        """,
-        needs_library=True,
-    ),
-    "give a Lightning module an extra state": Remedy(
-        "training changes Annealing.batches.* define get_extra_state\\(\\) and set_extra_state\\(\\)",
-        """
-          import lightning.pytorch as pl
-          from everstep.integrations.lightning import MemoryCheckpointCallback
-          class Annealing(pl.LightningModule):
-              def __init__(self):
-                  super().__init__()
-                  self.net = model
-                  self.batches = 0
-              def training_step(self, x):
-                  self.batches += 1
-                  return loss_of(self.net, x / self.batches)
-              def configure_optimizers(self):
-                  return optimizer
-        +     def get_extra_state(self):
-        +         return self.batches
-        +     def set_extra_state(self, state):
-        +         self.batches = state
-          options = {"logger": False, "enable_checkpointing": False, "precision": "64-true"}
-          trainer = pl.Trainer(max_epochs=1, callbacks=[MemoryCheckpointCallback(**OPTIONS)], **options)
-          trainer.fit(Annealing(), make_loader())
-        """,
-        needs_library=True,
-    ),
-    "keep a Lightning callback's state in a dict": Remedy(
-        "training changes Shrink.steps.* or keep the state in a dict that you pass as `objects`",
-        """
-          import lightning.pytorch as pl
-          state = {"steps": 0}
-          class Shrink(pl.Callback):
-        -     def __init__(self):
-        -         self.steps = 0
-              def on_train_batch_end(self, *_):
-        -         self.steps += 1
-        -         model.bias.data *= 1 - 0.1 / self.steps
-        +         state["steps"] += 1
-        +         model.bias.data *= 1 - 0.1 / state["steps"]
-        - lightning_fit(model, optimizer, make_loader(), [Shrink()])
-        + lightning_fit(model, optimizer, make_loader(), [Shrink()], objects={"state": state})
         """,
         needs_library=True,
     ),

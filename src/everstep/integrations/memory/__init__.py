@@ -16,7 +16,7 @@ Read the files in this order:
     start_hooks.py  keeps a setting that the next job's hooks set differently
     named_checkpoint.py  whether the user has chosen one of the trainer's own checkpoints
     output_files.py follows the trainer's own files, such as its best checkpoint
-    attributes.py   warns about state in subclasses and callbacks that is not saved
+    attributes.py   warns about state in a trainer's subclass that is not saved
 
 The adapters are the files memory.py in the trainers' folders. With the files memory_*.py beside
 it, each has all the private names that are used of its trainer.

@@ -1,8 +1,7 @@
-"""Warns about attributes of the script's subclasses and callbacks that change and are not saved.
+"""Warns about attributes that change under a trainer, and that the search does not save.
 
-Under a trainer with in-memory checkpoints, rank 0 checks them at each save. They are not simply
-saved too. An attribute such as a start time belongs to the process and must not be restored, and
-only the script knows which those are.
+Those are the attributes of a trainer's subclass, which the adapter partly owns, and those of a
+library's callback. Rank 0 checks them at each save.
 """
 
 import collections
@@ -51,6 +50,10 @@ class UnsavedAttributes:
     def watch(self, owner: object, ignored: Collection[str] = ()) -> None:
         if type(owner).__module__.partition(".")[0] not in _LIBRARIES:
             self._watched.append(_Watched(owner, set(ignored)))
+
+    def forget(self, owners: Collection[object]) -> None:
+        ids = set(map(id, owners))
+        self._watched = [it for it in self._watched if id(it.owner) not in ids]
 
     def look(self, objects: Objects) -> list[str]:
         """Return a warning for each owner with a changed attribute.

@@ -85,10 +85,11 @@ class FoundState:
         *,
         loaders: Callable[[], list[object]] = list,
         lists_objects: bool = True,
+        callbacks: Mapping[str, object] | None = None,
     ) -> None:
         """Without `lists_objects`, this keeps none of the script's schedulers and optimizers alive."""
         self._lists_objects = lists_objects
-        self.search = search = Search(objects, script, rules, ignore, restore)
+        self.search = search = Search(objects, script, rules, ignore, restore, callbacks)
         # This returns the loaders whose positions the loop restores.
         self.loaders = loaders
         # The schedulers and optimizers that the script has not passed, by name, as of the latest

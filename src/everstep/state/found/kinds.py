@@ -32,6 +32,7 @@ _CONTAINERS = (list, tuple, dict, FrozenDict, set, frozenset, collections.deque)
 _GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
 _CALLABLES = (types.FunctionType, types.MethodType, functools.partial, type)
 _OF_PROCESS = (threading.Thread, io.IOBase, BaseException, logging.Filterer, random.SystemRandom)
+_TRAINERS = {"accelerate", "deepspeed", "transformers", "lightning", "pytorch_lightning"}
 # A library's class with one of these is a resource, such as a future, a lock or a hook's handle.
 _METHODS_OF_RESOURCES = ("__exit__", "__next__", "close", "wait", "result", "synchronize")
 
@@ -60,8 +61,10 @@ class Kind(enum.Enum):
 class Kinds:
     """Classifies the values of one script."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: Script, callbacks: Collection[type] | None = None) -> None:
+        """Under a trainer, `callbacks` has the classes of those that are searched."""
         self._script = script
+        self._callbacks = callbacks
         self._of_class: Callable[[type], Kind] = functools.cache(self._classify)
 
     def of(self, value: object) -> Kind:
@@ -89,6 +92,9 @@ class Kinds:
                 return result
         if classes.conversion_of(kind):
             return Kind.CONSTANT
+        # A callback may refer to the trainer or its parts, whose state the adapter restores.
+        if self._callbacks is not None and kind not in self._callbacks and packages & _TRAINERS:
+            return Kind.PROCESS
         return Kind.OPEN if self._script.has_class(kind) else _kind_in_library(kind)
 
     def is_data(self, value: Any, depth: int = 0) -> bool:

@@ -31,7 +31,7 @@ _LATE = (
     "{location} puts a new {kind} into `{name}`, which later iterations use, and a resume cannot "
     "make that. Create it before the loop, or let that line run after a resume too, as with "
     "`epoch >= 5 and {name} is None` or `epoch >= 5` in place of `epoch == 5`. If the training does "
-    'not depend on it, pass ignore=["{name}"] to es.MemoryCheckpointer'
+    'not depend on it, pass ignore=["{name}"]'
 )
 _LAZY_ITERATOR = (
     "{location} makes the iterator `{name}` within the loop, so a resume would begin it again, and "
@@ -108,7 +108,8 @@ def listed(names: list[str]) -> str:
 
 def check_names(argument: str, names: Collection[str], search: Search) -> None:
     """Raise ConfigError for a name whose variable occurs nowhere in the script."""
-    known = search.script.identifiers() | search.objects.by_name.keys() if names else set()
+    known = search.script.identifiers() if names else set()
+    known.update(it.partition(".")[0] for it in search.objects.by_name)
     for name in names:
         variable = re.sub(r"^(.*:)?(self\.)?", "", name).partition(".")[0]
         if variable not in known:

@@ -60,6 +60,10 @@ class Place:
 
     def is_among(self, names: Names) -> bool:
         """Return whether the script has named this place. A closure's variable keeps its name."""
+        # Under a trainer, a module or a callback names its own attribute.
+        is_attribute = len(self.path) == 2 and self.path[0].startswith(f"{SCOPE}trainer.")
+        if is_attribute and f"self{self.site.key}" in names.names:
+            return True
         return names.has(self.path) or bool(self.site.file and names.has((self.site.key,)))
 
     def member(self, key: str, value: object, put: Put, *, is_view: bool = False) -> Place:
@@ -95,7 +99,10 @@ def passed_places(passed: Passed) -> list[Place]:
 class Members:
     """Opens the values of one script."""
 
-    def __init__(self, script: Script, kinds: Kinds, *, saves_gradients: bool) -> None:
+    def __init__(
+        self, script: Script, kinds: Kinds, *, saves_gradients: bool, has_trainer: bool
+    ) -> None:
+        self._has_trainer = has_trainer
         self._script = script
         self._kinds = kinds
         self._saves_gradients = saves_gradients
@@ -286,6 +293,8 @@ class Members:
 
     def _find_names_of_layer(self, kind: type) -> Callable[[str], bool] | None:
         """Return which attributes of such a layer are places, or None if none are."""
+        if self._has_trainer and (_is_metric(kind) or self._has_own_state(kind)):
+            return None
         if _is_metric(kind):
             return bool
         # Libraries add attributes of their own to the script's layers.
@@ -302,6 +311,11 @@ class Members:
         )
         names = {name for code in codes for name in code.co_names}
         return names.__contains__ if names else None
+
+    def _has_own_state(self, kind: type) -> bool:
+        """Return whether the script saves the attributes of such a layer through its trainer."""
+        bases = filter(self._script.has_class, kind.__mro__)
+        return any(vars(it).keys() & {"get_extra_state", "on_load_checkpoint"} for it in bases)
 
 
 def _is_metric(kind: type | None) -> bool:

@@ -250,6 +250,11 @@ class Script:
         self.is_assigned_in_loop.cache_clear()
         self.is_written_in_loop.cache_clear()
 
+    def use_methods(self, kinds: Iterable[type]) -> None:
+        """Note that a trainer may call any method of these classes."""
+        bases = {base for it in set(kinds) for base in it.__mro__}
+        self.use(name for it in filter(self.has_class, bases) for name in vars(it))
+
     def is_in_loop(self, assignment: Assignment) -> bool:
         """Return whether the training loop may run this assignment."""
         context = assignment.context

@@ -1,7 +1,7 @@
 """Puts together the parts that look at one script."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 
@@ -14,7 +14,7 @@ from everstep.state.found.record import Path
 from everstep.state.found.rules import Names, Rules
 from everstep.state.found.script import Script, Site
 from everstep.state.found.temporaries import Temporaries
-from everstep.state.found.variables import Variables
+from everstep.state.found.variables import Callbacks, Variables
 from everstep.state.objects import Objects
 
 
@@ -36,21 +36,30 @@ class Search:
         rules: Rules,
         ignore: Iterable[str],
         restore: Iterable[str],
+        callbacks: Mapping[str, object] | None,
     ) -> None:
+        """Under a trainer, only its `callbacks` and the passed modules are searched."""
         self.objects = objects
         self.ignored = Names(ignore)
         self.forced = Names(restore)
         self.script = script
-        self.kinds = Kinds(self.script)
+        self.kinds = Kinds(
+            script, None if callbacks is None else set(map(type, callbacks.values()))
+        )
         self.rules = rules
         self.guards = Guards(self.script, self.rules)
         self.temporaries = Temporaries(self.script, self.rules)
-        self.variables = Variables(self.script)
+        self.variables = Variables(script) if callbacks is None else Callbacks(script, callbacks)
         # Without a passed optimizer, no save comes while any optimizer has unused gradients.
         has_optimizer = any(
             isinstance(it, torch.optim.Optimizer) for it in objects.by_name.values()
         )
-        self.members = Members(self.script, self.kinds, saves_gradients=has_optimizer)
+        self.members = Members(
+            self.script,
+            self.kinds,
+            saves_gradients=has_optimizer,
+            has_trainer=callbacks is not None,
+        )
         self.changes = Changes(self.kinds, self.members, self.ignored)
 
     def walk(

@@ -8,10 +8,11 @@ import dataclasses
 import functools
 import sys
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from everstep.state.found.liveness import Names, flow_of
+from everstep.state.found.passed import SCOPE
 from everstep.state.found.script import Script, Site
 from everstep.state.inspection.frames import Frame
 from everstep.state.manifest import SCALARS
@@ -83,7 +84,7 @@ class Variables:
         self._known_files.update(files)
         return [self._global(file, name) for file in files for name in self._globals_of(file)]
 
-    def global_named(self, full_name: str) -> Variable | None:
+    def global_named(self, full_name: str, /) -> Variable | None:
         """Return a global of a module whose own code has ended, or None if the script has none."""
         scope, _, name = full_name.rpartition(":")
         module = sys.modules.get(scope.replace("/", "."))
@@ -166,6 +167,27 @@ class Variables:
             names = sorted(it for it in found if not it.startswith("__"))
             self._globals[file] = len(table), names
         return names
+
+
+class Callbacks(Variables):
+    """Stands in for the variables under a trainer. It has only the script's callbacks."""
+
+    def __init__(self, script: Script, by_name: Mapping[str, object]) -> None:
+        super().__init__(script)
+        self._by_name = by_name
+
+    def read(self, *, may_end: bool = False) -> Iterator[Variable]:
+        return self.of_frames(may_end=may_end)
+
+    def read_late(self) -> list[Variable]:
+        return []
+
+    def global_named(self, _full_name: str, /) -> None:
+        return None
+
+    def of_frames(self, *, may_end: bool) -> Iterator[Variable]:  # noqa: ARG002
+        for name, callback in self._by_name.items():
+            yield Variable(SCOPE + name, callback, lambda _: None, Site(""))
 
 
 def _may_change(value: Any, table: dict[str, Any]) -> bool:
