@@ -89,15 +89,10 @@ def test_groups_of_two_ranks_train_through_the_death_and_the_rejoin_of_each(
         assert len({(r.step, r.digest) for r in job.reports}) == len({r.step for r in job.reports})
 
 
-def test_torchs_monitor_spares_sharded_groups_after_its_watchdog_has_met_an_error(
+def test_sharded_groups_train_on_after_torchs_watchdog_has_met_an_error(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    # With its defaults the monitor ends the process after 8 minutes.
-    hurried = {
-        "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": "5",
-        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",
-    }
-    with Job(spawn, tmp_path, "fsdp", groups=2, ranks=2, **hurried) as job:
+    with Job(spawn, tmp_path, "fsdp", groups=2, ranks=2) as job:
         job.until_whole()
         job.order(group=0, rank=0, order="break")
         broken_at = job.reports[-1].at

@@ -125,6 +125,7 @@ class ReadyForkServer:
 
     def serve(self) -> NoReturn:
         """Wait for the server's command, and run it."""
+        _reseed_numpy_in_children()
         try:
             with self._channel as channel, channel.makefile("rb") as file:
                 channel.send(READY)
@@ -147,6 +148,24 @@ class ReadyForkServer:
             # The caller would take the script's error for a failure of the standby.
             sys.excepthook(*sys.exc_info())
         sys.exit(1)
+
+
+def _reseed_numpy_in_children() -> None:
+    """Give each child its own random numbers, as if it had imported `numpy.random` itself."""
+    if (random := sys.modules.get("numpy.random")) is None:
+        return
+
+    # The script may replace the bit generator with one whose state has another form.
+    def state() -> str:
+        return repr(random.get_state(legacy=False))
+
+    first_state = state()
+
+    def reseed_unless_script_has_seeded() -> None:
+        if state() == first_state:
+            random.seed()
+
+    os.register_at_fork(after_in_child=reseed_unless_script_has_seeded)
 
 
 def _fixed_attributes() -> list[str]:

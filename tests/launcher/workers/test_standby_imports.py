@@ -138,6 +138,23 @@ def test_a_standbys_fork_server_is_used_if_it_can_act_like_a_new_one(
     assert node.run(rank="1") == (str(is_ready), f"1{seen[1:]}")
 
 
+def test_the_children_of_a_standbys_fork_server_draw_different_numbers(node, scripts):
+    node.install("import numpy.random")
+    scripts.script("""
+import multiprocessing, torch, numpy
+def draw():
+    print(numpy.random.rand())
+if __name__ == "__main__":
+    import transformers
+    for _ in range(2):
+        child = multiprocessing.Process(target=draw)
+        child.start()
+        child.join()
+""")
+    for _ in range(2):
+        assert len(set(node.run())) == 2
+
+
 def variant(*values):
     return pytest.param(*values, marks=pytest.mark.soak)
 
