@@ -30,22 +30,21 @@ nav:
       - docs/getting-started/choose-a-mode.md
       - examples/README.md
   - Guides:
-      - Protect a script:
+      - Train with in-memory checkpoints:
           - docs/guides/memory-checkpoints.md
           - docs/guides/stored-checkpoints.md
           - docs/guides/resize.md
+      - Train with replica groups:
           - docs/guides/training-loop.md
           - docs/guides/port.md
-          - docs/guides/restart-in-process.md
-      - Train with replica groups:
           - docs/guides/sharded.md
           - docs/guides/data.md
           - docs/guides/checkpoints.md
           - docs/guides/log-and-validate.md
-          - docs/guides/bad-data.md
           - docs/guides/diloco.md
-      - Run a job:
+      - Run a job in either mode:
           - docs/guides/run.md
+          - docs/guides/restart-in-process.md
           - docs/guides/gpu.md
           - docs/guides/spot.md
           - docs/guides/lighthouse.md
@@ -54,6 +53,7 @@ nav:
           - docs/guides/experiment-trackers.md
           - docs/guides/hangs.md
           - docs/guides/slow-job.md
+          - docs/guides/bad-data.md
           - docs/guides/troubleshooting.md
   - Integrations:
       - docs/integrations/slurm.md
@@ -75,8 +75,10 @@ nav:
   - Reference:
       - In-memory checkpoints:
           - docs/reference/memory-resume.md
+          - docs/reference/memory-storage.md
+          - docs/reference/memory-edits.md
+          - docs/reference/memory-stages.md
           - docs/reference/memory-objects.md
-          - docs/reference/export.md
           - docs/reference/memory-variables.md
           - docs/reference/memory-broken-weights.md
           - docs/reference/memory-skipped-data.md
@@ -91,8 +93,10 @@ nav:
       - Every job:
           - docs/reference/api.md
           - docs/reference/command-line.md
+          - docs/reference/exit-codes.md
           - docs/reference/trainers.md
           - docs/reference/launcher.md
+          - docs/reference/export.md
           - docs/reference/buckets.md
           - docs/reference/failures.md
           - docs/reference/timeouts.md

@@ -1,6 +1,6 @@
 """The exit codes of Everstep's processes.
 
-The table in docs/reference/command-line.md is made from them.
+The table in docs/reference/exit-codes.md is made from them.
 """
 
 import enum

@@ -1,4 +1,4 @@
-"""A converted job of the previous release is refused by name (G19)."""
+"""A converted job of the previous release is refused by name."""
 
 import msgspec
 import pytest

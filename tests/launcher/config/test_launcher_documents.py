@@ -228,7 +228,7 @@ def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:
 
 
 def test_the_exit_codes_to_start_again_after_are_those_of_the_code() -> None:
-    text = " ".join((ROOT / "docs/reference/command-line.md").read_text().split())
+    text = " ".join((ROOT / "docs/reference/exit-codes.md").read_text().split())
     (line,) = re.findall(
         r"after codes (.*?) and after signals\. Do not restart it automatically after (.*?):", text
     )
@@ -240,7 +240,7 @@ def test_the_exit_codes_to_start_again_after_are_those_of_the_code() -> None:
 
 @pytest.mark.parametrize(("code", "runs"), [(0, 1), (93, 1), (1, 5), (137, 5)])
 def test_the_manuals_shell_loop_ends_with_the_last_runs_code(code: int, runs: int) -> None:
-    page = (ROOT / "docs/reference/command-line.md").read_text()
+    page = (ROOT / "docs/reference/exit-codes.md").read_text()
     loop = re.search(r"^```sh\n(.*?)^```", page, flags=re.DOTALL | re.MULTILINE)[1]
     commands = f"everstep() {{ echo run; return {code}; }}; sleep() {{ :; }}\n"
     done = subprocess.run(["sh", "-c", commands + loop], capture_output=True, timeout=30)

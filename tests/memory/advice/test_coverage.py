@@ -3,6 +3,7 @@
 import ast
 import re
 
+from tests.memory.advice.exits import ALL_EXITS, FINAL_ERRORS, LISTED
 from tests.memory.advice.remedies import REMEDIES
 from tests.support.kit.agents import ROOT
 
@@ -103,3 +104,13 @@ def test_each_instruction_has_a_row_or_a_reason_why_not():
     untested = [text for text in messages if not any(it in text for it in known)]
     assert not untested, "add a row to remedies.py, or a reason to WITHOUT_ROW"
     assert not [it for it in exempt if not any(it in text for text in messages)]
+
+
+def test_the_manuals_exits_name_existing_rows_and_each_file_that_ends_a_job():
+    assert LISTED - set(REMEDIES) == set()
+    package = ROOT / "src/everstep"
+    ends_job = re.compile(rf"(?<!class )\b({'|'.join(FINAL_ERRORS)})\(")
+    # core/ raises none of these, and has a message that is named Diverged.
+    paths = set(package.rglob("*.py")) - set(package.glob("core/**/*.py"))
+    files = {path for path in paths if ends_job.search(path.read_text())}
+    assert files == {package / name for it in ALL_EXITS for name in it.raised_in.split()}

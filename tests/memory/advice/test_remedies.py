@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.memory.advice.exits import LISTED
 from tests.memory.advice.jobs import Training
 from tests.memory.advice.remedies import REMEDIES
 
@@ -35,6 +36,7 @@ def test_the_remedy_gives_the_right_result(spawn, tmp_path, name):
     remedy = REMEDIES[name]
     training = Training(spawn, tmp_path / "training", remedy.script("-"))
     advice, jobs = run_until_advised(training, remedy)
+    assert training.code not in (90, 93) or name in LISTED, "name this row in exits.py"
     changed = re.sub(r"\\1", lambda _: advice[1], remedy.script("+"))
     if remedy.changes_result:
         training.source = changed

@@ -1,4 +1,4 @@
-"""Refuses a job of release 0.10 that needs rules which this lighthouse does not have (rule G19).
+"""Refuses a job of release 0.10 that needs rules which this lighthouse does not have.
 
 That is a *converted script*, which calls `es.init_process_group()`, or any script that loops over
 `manager.epochs()`. It may have begun under a lighthouse of its own release. So its agents are told
