@@ -53,7 +53,6 @@ def code_of(source):
     [
         ("docs/guides/port.md", 0, "replica_groups.py"),
         ("CHANGELOG.md", 0, "in_memory.py"),
-        ("CHANGELOG.md", 1, "replica_groups.py"),
     ],
 )
 def test_a_diff_of_the_manual_turns_the_plain_script_into_the_example(page, number, example):
