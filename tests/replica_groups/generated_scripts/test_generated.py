@@ -72,6 +72,15 @@ def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_
         assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
 
 
+@pytest.mark.parametrize("loop", ["steps", "exact"])
+def test_a_stop_in_the_first_iteration_loses_no_count(loop, tmp_path):
+    habits = Habits(loop, reduces_loss=True)
+    undisturbed, _ = run_alone(habits, tmp_path / "undisturbed")
+    for point in range(2, 6):
+        result, _ = run_alone(habits, tmp_path / str(point), point, es.Manager.drain)
+        assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
+
+
 class Rejoin:
     """Group 1 dies at one point, and is ready to join when group 0 is at a later one."""
 

@@ -214,6 +214,9 @@ class FoundVariables(Listener):
             raise
         if self._pending is not None:
             self._load_pending(loop, self._pending, start)
+        elif self._latest is None and self._live_state.has_checkpointer:
+            # No boundary precedes the first iteration, and a save within that is replayed from here.
+            self._search(loop.moment)
 
     @untraced
     def _note_level(self, loop: _OpenLoop, start: Start) -> None:
@@ -348,7 +351,9 @@ class FoundVariables(Listener):
             if not (loop.is_searched if is_at_boundary else loop.is_copied):
                 self._search(loop.moment)
         latest = self._latest
-        return {KEY: latest.pack()} if latest is not None and latest.values else {}
+        # Even if nothing had changed by the boundary, the replay must count the steps since then.
+        is_needed = latest is not None and (latest.values or latest.description.step != self._step)
+        return {KEY: latest.pack()} if latest is not None and is_needed else {}
 
     # ---- loading
 
