@@ -51,7 +51,7 @@ class Block(nn.Module):
 def import_project(folder):
     """Import SymPy from a folder that no installer knows, so that it is no library."""
     Path(folder, "sympy").symlink_to(Path(importlib.util.find_spec("sympy").origin).parent)
-    sys.path.insert(0, folder)
+    sys.path[:0] = [folder]
     return importlib.import_module("sympy")
 
 
