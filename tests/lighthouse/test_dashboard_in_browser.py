@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -23,10 +22,11 @@ from everstep.settings.config import LighthouseSettings
 from tests.commands.loop_progress import IN_EPOCH_3, job_that_reports
 from tests.launcher.reports.unattended_job import everstep
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
+from tests.lighthouse.dashboard import give_order, in_browser
 from tests.lighthouse.server import expect, lighthouse
 from tests.link.parties import TOKEN, Member
 from tests.memory.tiny_jobs import TinyJob, joining
-from tests.support.browser import Page, browser
+from tests.support.browser import Page
 from tests.support.kit.agents import script, start_agent
 from tests.support.kit.restarting_job import RestartingJob
 from tests.support.processes import Spawner
@@ -51,15 +51,6 @@ with es.Manager() as manager:
         manager.metrics(loss=0.125)
         time.sleep(0.01)
 """
-
-
-def in_browser(folder: Path, look: Callable[[Page], Awaitable[None]]) -> None:
-    async def run() -> None:
-        async with browser(folder / "profile") as page:
-            await look(page)
-            assert not page.errors
-
-    asyncio.run(run())
 
 
 def of_job(running: Lighthouse) -> LinkTarget:
@@ -313,11 +304,6 @@ OBEDIENT = """
             exec(code)
         time.sleep(0.1)
 """
-
-
-def give_order(folder: Path, code: str) -> None:
-    (folder / "next order").write_text(code)
-    (folder / "next order").rename(folder / "order")
 
 
 def test_the_loss_plot_marks_a_step_whose_data_was_skipped(spawn: Spawner, tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ import pytest
 from everstep.link.operate import job_report, job_status
 from everstep.link.subscribe import target
 from tests.launcher.reports.unattended_job import everstep
+from tests.lighthouse.dashboard import give_order, in_browser
 from tests.lighthouse.server import get, lighthouse
-from tests.lighthouse.test_dashboard_in_browser import give_order, in_browser
 from tests.memory.tiny_jobs import DEADLINE_S, TinyJob, joining
 from tests.support.kit.agents import script, start_agent
 from tests.support.waiting import wait_until
