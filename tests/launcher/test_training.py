@@ -35,6 +35,8 @@ DIFFERS = {
     "TORCHELASTIC_ERROR_FILE",
     "TMPDIR",
     "PYTHONPATH",
+    # Each start must order its sets alike. torchrun leaves that to chance.
+    "PYTHONHASHSEED",
     *QUIET,
 }
 

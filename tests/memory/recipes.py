@@ -6,8 +6,10 @@ The variable RECORDED_RECIPES may name this file as of an earlier release, whose
 """
 
 import collections
+import concurrent.futures
 import functools
 import importlib
+import itertools
 import json
 import logging
 import os
@@ -209,6 +211,31 @@ def logs_through_a_generator(run):
             meter["count"] += 1
 
 
+def generator_prefetches_in_a_thread(run):
+    def prefetch(batches):
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            iterator = iter(batches)
+            future = pool.submit(next, iterator, None)
+            while (batch := future.result()) is not None:
+                future = pool.submit(next, iterator, None)
+                yield batch
+
+    memory = run.loops()
+    loader = DataLoader(Numbers(SAMPLES), 2, generator=torch.Generator())
+    for epoch in memory.epochs(EPOCHS):
+        for i, batch in memory.enumerate(prefetch(loader)):
+            run.train(batch, epoch, i)
+
+
+def generator_keeps_its_batches(run):
+    def twice(batches):
+        yield from itertools.islice(itertools.cycle(batches), 2 * len(batches))
+
+    memory = run.loops()
+    for i, batch in memory.enumerate(twice(DataLoader(Numbers(32), 2))):
+        run.train(batch, i)
+
+
 def counts_in_its_generator(run):
     def limited(batches):
         for batch in batches:
@@ -394,6 +421,7 @@ RECIPES = {
         *(code_before_the_inner_loop, validates_in_our_loops, accumulates_across_epochs),
         *(second_optimizer_accumulates, keeps_references_into_a_dict, has_master_weights, grows),
         *(logs_through_a_generator, wrappers_change_their_batches),
+        *(generator_prefetches_in_a_thread, generator_keeps_its_batches),
         *(counts_in_its_generator, validates_with_persistent_workers),
     )
 }

@@ -133,3 +133,15 @@ def test_the_values_of_a_setup_are_those_that_no_checkpoint_restores():
 
     differing = {name for name, it in first.items() if second.get(name, it) != it}
     assert differing == {"target.weight", "model.mask", "data.order", "files"}
+
+
+def test_a_setup_that_names_a_folder_at_random_survives_a_restart(job):
+    source = """
+        import random
+        os.mkdir(f"run-{random.getrandbits(64)}")
+        t = Tiny()
+        for step in t.memory.steps(6):
+            t.train()
+            if step == 4 and once("kill"): die()
+    """
+    assert job(source, options="--max-restarts 2").wait().steps == [1, 2, 3, 4, 5, 5, 6]

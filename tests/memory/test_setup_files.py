@@ -84,3 +84,37 @@ def test_only_a_script_that_imports_everstep_gets_an_audit_hook(spawn, tmp_path)
 
     assert agent.wait() == 0
     assert agent.stdout_path.read_text().split() == ["import", "hook"]
+
+
+def test_a_resume_writes_through_no_link_and_into_no_backup(job, tmp_path):
+    source = """
+        import shutil
+        def point_at(target):
+            os.symlink(target, "new")
+            os.replace("new", "latest")
+        def replace(name, text):
+            Path("new").write_text(text)
+            os.replace("new", name)
+        point_at("base")
+        replace("last", "untrained")
+        Path("first").unlink(missing_ok=True)
+        os.link("last", "first")
+        if Path("best").exists():
+            shutil.copy("best", "backup/best")
+        else:
+            Path("best").write_text("untrained")
+        t = Tiny()
+        for step in t.memory.steps(6):
+            t.train()
+            Path(f"step{step}").write_text("trained")
+            point_at(f"step{step}")
+            replace("last", "trained")
+            Path("best").write_text(f"step {step}")
+            if step == 4 and once("kill"): die()
+    """
+    (tmp_path / "base").write_text("pretrained")
+    (tmp_path / "backup").mkdir()
+    job(source, options="--max-restarts 1").wait()
+
+    texts = [(tmp_path / it).read_text() for it in ("base", "first", "backup/best")]
+    assert texts == ["pretrained", "untrained", "step 4"]

@@ -70,6 +70,7 @@ from everstep.memory.script_state import ScriptState
 from everstep.memory.skipping.skips import check_max_skips
 from everstep.memory.stage import OTHER_LOOPS, Stage
 from everstep.memory.stop_signal import TrainingStopped
+from everstep.monitor.file_writes import WRITES
 from everstep.monitor.saves import not_a_hang
 from everstep.running_function import RUNNING, at_early_end
 from everstep.settings.worker_environment import memory_server_address
@@ -102,6 +103,10 @@ _STARTS_BEYOND = (
 _OWN_RESUME_STANDS = (
     "{}. So the training resumes there, and the directory's checkpoints are set aside. None is "
     "deleted, and `everstep rollback` brings one back"
+)
+_FILES_ARE_STORED = (
+    ". The setup has overwritten files, and allow_finished=True puts back those that the loop had "
+    "written"
 )
 _NO_STEP_LEFT = (
     "this training has finished, since no step is left after its stored step {:,} with this {}. "
@@ -159,7 +164,10 @@ class Resumer:
                 choice, parts = agreement.begin(agent, peers, options, situation)
                 if choice.action is ResumeAction.REFUSE:
                     is_finished = bounds is not None and why_finished(choice, bounds)
-                    raise (TrainingFinished if is_finished else ConfigError)(choice.reason)
+                    why = choice.reason + (
+                        _FILES_ARE_STORED if is_finished and WRITES.overwritten else ""
+                    )
+                    raise (TrainingFinished if is_finished else ConfigError)(why)
             except ConfigError as error:
                 refuse = finished_error if isinstance(error, TrainingFinished) else directory_error
                 refusal = refuse(agent, options, str(error))
@@ -325,6 +333,8 @@ class Resumer:
             case Load.REFUSE:
                 raise directory_error(stage.agent, stage.options, choice.reason)
             case Load.FINISHED:
+                if stage.saved is not None and choice.left_at is None:
+                    stage.files.restore(stage.saved.files, self.saved_step)
                 raise stage.finished(why_finished(choice, bounds))
 
     def _facts(
@@ -521,6 +531,7 @@ class PendingResume:
         if not stage.options.directory:
             raise stage.mismatch(OTHER_LOOPS)
         if self.plan.refuses_no_step and not stage.options.allow_finished:
+            stage.files.restore(self._saved.files, session.step)
             raise stage.finished(_NO_STEP_LEFT.format(session.step, self._bounds.stop_name))
         self._load_finally((), b"")
         stage.schedule.complete_load(self._saved.schedule_record(), self._loader.overrides())

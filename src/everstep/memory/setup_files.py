@@ -7,9 +7,11 @@ checkpointer's directory, as *pieces* that many checkpoints share.
 
 import collections
 import contextlib
+import filecmp
 import os
 import secrets
 from collections.abc import Iterator
+from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
@@ -151,7 +153,7 @@ class SetupFiles:
 
     def _update(self, path: str, step: int) -> None:
         """Bring the file's copy up to date."""
-        if not os.path.isfile(path):
+        if not _is_own_file(path):
             raise FileNotFoundError(path)
         write = WRITES.written.get(path)
         WRITES.written[path] = Write.NOTHING
@@ -234,8 +236,8 @@ class SetupFiles:
             path = os.fsdecode(copy.path)
             namesakes = by_name[os.path.basename(path)]
             if path not in namesakes and copy.is_name_unique and len(namesakes) == 1:
-                path = namesakes[0]
-            if path in namesakes and os.path.isfile(path) and path not in self._open_files.busy:
+                path = path if _is_backup(namesakes[0], of=path) else namesakes[0]
+            if path in namesakes and _is_own_file(path) and path not in self._open_files.busy:
                 self._put_back(copy, path)
             elif copy.pieces:
                 self._retired.append(Retired(copy.pieces, copy.since, step + 1))
@@ -244,6 +246,10 @@ class SetupFiles:
     def _put_back(self, copy: Copy, path: str) -> None:
         if path in self._seen and not WRITES.written.get(path):
             return
+        if os.stat(path).st_nlink > 1 and path not in self._offsets:
+            # The file's other names must keep their contents.
+            os.unlink(path)
+            Path(path).touch()
         # The script may have this very file open, so it is written in place.
         with open(path, "r+b") as file, not_a_hang():
             for piece in copy.pieces:
@@ -271,6 +277,15 @@ class SetupFiles:
         except StorageFailed as error:
             raise RecoveryFailed(str(error)) from error
         return data if data and piece.endswith(xxhash.xxh3_64_hexdigest(data)) else None
+
+
+def _is_own_file(path: str) -> bool:
+    """Return False for a symbolic link, whose target the script may never have written."""
+    return os.path.isfile(path) and not os.path.islink(path)
+
+
+def _is_backup(path: str, *, of: str) -> bool:
+    return os.path.isfile(path) and os.path.isfile(of) and filecmp.cmp(path, of, shallow=False)
 
 
 def _paths_by_name() -> dict[str, list[str]]:

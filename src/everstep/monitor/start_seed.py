@@ -47,6 +47,7 @@ class StartSeed:
         # The setup may have drawn numbers that follow from this seed.
         self.has_drawn = False
         self._is_watching = False
+        self._pid = 0
         # The generators that the script has not seeded, each with its state before any draw of its own.
         self._unseeded: dict[str, object] = {}
         # The library whose import has begun most recently, unless that has succeeded.
@@ -60,6 +61,7 @@ class StartSeed:
         self.value = value
         self.is_kept = is_kept
         self._is_watching = True
+        self._pid = os.getpid()
         seed = (value + rank * _RANK_STRIDE) % SEED_LIMIT
         for name in (_PYTHON, _NUMPY, _TORCH):
             after_import(name, functools.partial(self._adopt, name, seed))
@@ -97,6 +99,9 @@ class StartSeed:
             self.has_drawn |= self._unseeded.pop(name) != _state_of(name)
 
     def _adopt(self, name: str, seed: int, module: ModuleType) -> None:
+        # Forked children that import a generator themselves must not all get the same numbers.
+        if os.getpid() != self._pid:
+            return
         # The script may have a module of its own with this name.
         with contextlib.suppress(AttributeError):
             _seed(name, module, seed)

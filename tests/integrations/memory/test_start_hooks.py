@@ -15,7 +15,6 @@ def run_job(record, hook, change, rate=1.0):
     group = optimizer.param_groups[0]
     warnings = []
     hooks = StartHooks(warnings.append)
-    hooks.objects = lambda: {"optimizer": optimizer}
 
     def load():
         group["lr"] = torch.tensor(SAVED_RATE) if torch.is_tensor(rate) else SAVED_RATE
@@ -23,7 +22,7 @@ def run_job(record, hook, change, rate=1.0):
     if record is not None:
         hooks.expect_resume(record, is_same_job=False)
         load()
-    with hooks.watching(hook):
+    with hooks.watching(hook, lambda: {"optimizer": optimizer}):
         change(group)
     if record is not None:
         load()
@@ -80,7 +79,8 @@ def test_a_checkpoint_of_release_0_8_has_no_record_and_gets_only_a_warning():
 def test_the_settings_that_the_last_jobs_hooks_have_set_are_known():
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
     hooks = StartHooks(print)
-    hooks.objects = lambda: {"optimizer": optimizer}
     hooks.expect_resume(run_job(None, Hook.FIT, sets(0.5))[0], is_same_job=False)
+    with hooks.watching(Hook.TRAIN, lambda: {"optimizer": optimizer}):
+        pass
 
     assert [it.key for it in hooks.set_by_last_job()] == ["lr"]

@@ -301,9 +301,12 @@ def _key_of(environment: Environment) -> _WorkerKey:
 def _private_bytes(pid: int) -> int:
     """Return the memory of a standby and its fork server, without their shared mapped files."""
     total = 0
-    with contextlib.suppress(psutil.NoSuchProcess):
+    # Where /proc is mounted with `hidepid=1`, the search for children raises AccessDenied.
+    with contextlib.suppress(psutil.Error):
         standby = psutil.Process(pid)
-        for process in (standby, *standby.children()):
-            memory = process.memory_info()
+        memory = standby.memory_info()
+        total += memory.rss - memory.shared
+        for child in standby.children():
+            memory = child.memory_info()
             total += memory.rss - memory.shared
     return total

@@ -1,9 +1,9 @@
 """Continues a DataLoader within a *wrapper*: a tqdm bar, or a generator that has it as an argument.
 
 The wrapper gets a proxy in place of its loader, so the loader's own reader supplies the batches. A
-wrapper is *transparent* as long as it yields exactly those batches, as a logger does. Then a seek
-moves that inner reader, and *replays* the wrapper: it gets one batch over and over, until its own
-counters are where they were. Any other wrapper is read forward.
+wrapper is *transparent* as long as it yields exactly those batches, reads them on this thread, and
+keeps none of them, as a logger does. Then a seek moves that inner reader, and *replays* the wrapper:
+it gets one batch over and over, until its own counters are where they were. Any other wrapper is read forward.
 """
 
 import contextlib
@@ -12,6 +12,7 @@ import functools
 import inspect
 import io
 import logging
+import sys
 import threading
 import types
 from collections.abc import Callable, Iterator
@@ -29,12 +30,19 @@ from everstep.memory.loaders.tracked_loader import TrackedLoader, untracked
 from everstep.state.batch_checksum import checksum_of
 from everstep.state.inspection.frames import Frame
 
+# A wrapper keeps its batches if the second is still referenced when it yields the one of this index.
+# That is unknown up to here, so a replay of these few batches gets the real ones.
+KEPT_UNTIL = 4
+
 _CHANGES_BATCHES = ("the wrapper does not yield the loader's own batches one by one", PUT_AROUND)
 _REPEATS = (
     "the wrapper reads its loader more than once",
     "Pass the DataLoader itself, as in memory.iter(loader, repeat=True)",
 )
 _ENDS_EARLY = f"the loader's wrapper ends before the batch of the checkpoint. {PUT_AROUND}"
+_NOT_REPLAYED = (
+    f"the loader's wrapper drops or keeps batches on the way to the checkpoint. {PUT_AROUND}"
+)
 _HAS_RAISED = (
     "the loader's wrapper has raised {!r} on the way to the checkpoint, so the rest of the epoch "
     f"is read without it. {PUT_AROUND}"
@@ -97,6 +105,7 @@ class _Supply:
         self.reader = reader
         self._reader_of = reader_of
         self._thread = threading.get_ident()
+        self.is_threaded = False
         self.passes = 0
         # The number of batches that the wrapper has asked for, and the latest of them.
         self.count = 0
@@ -116,14 +125,19 @@ class _Supply:
         self.reader.open()
         return self
 
+    @property
+    def is_repeating(self) -> bool:
+        return self.replay_stop is not None and self.replay_stop > KEPT_UNTIL
+
     def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
+        self.is_threaded |= threading.get_ident() != self._thread
         if self.count == self.replay_stop:
             self.replay_stop = None
         self.count += 1
-        if self.replay_stop is None:
+        if not self.is_repeating:
             self.latest = self.reader.read()
         if self.latest is END:
             raise StopIteration
@@ -148,6 +162,8 @@ class WrapperReader(LoaderReader):
         self.proxy = TrackedLoader(inner.loader, self._supply.open)
         self._leftovers = b""
         self._is_transparent = True
+        # This has the second batch for a while, beside an object that nothing else refers to.
+        self._watched: list[object] = []
         # During a seek, this is where the inner reader is to go.
         self._target: ReaderBookmark | None = None
 
@@ -195,13 +211,27 @@ class WrapperReader(LoaderReader):
                 raise
             self._context.agent.warn(_HAS_RAISED.format(error))
             self._batches = supply
-            batch = next(supply, END)
-        if batch is not END and (batch is not supply.latest or supply.count != self.index + 1):
+            # The wrapper may have read the batch before it raised.
+            batch = supply.latest if supply.count > self.index else next(supply, END)
+        is_other = batch is not supply.latest or supply.count != self.index + 1
+        if batch is not END and (is_other or supply.is_threaded or self._keeps_batches(batch)):
             self._is_transparent = False
         elif not self.index and checksum_of([batch]) != self._inner.pass_start.first_checksum:
             # The wrapper changes the batches in place.
             self._is_transparent = False
         return batch
+
+    def _keeps_batches(self, batch: object) -> bool:
+        """Return whether a generator keeps earlier batches, as `itertools.cycle` does."""
+        if self._supply.is_repeating or not inspect.isgenerator(self.loader):
+            self._watched = []
+        elif self.index == 1:
+            self._watched = [batch, object()]
+        elif self.index >= KEPT_UNTIL and self._watched:
+            references, baseline = map(sys.getrefcount, self._watched)
+            self._watched = []
+            return references > baseline
+        return False
 
     def _details(self) -> _Details:
         inner = self._inner.bookmark() if self._is_transparent and self.index else None
@@ -233,12 +263,20 @@ class WrapperReader(LoaderReader):
         if self._target is None or not self._can_replay():
             super()._read_forward(index, why)
             return
-        self._inner.seek(self._target)
         self._supply.replay_stop = index
+        if is_repeating := self._supply.is_repeating:
+            self._inner.seek(self._target)
+        references: list[int] = []
         with _without_output():
             for _ in with_progress(index - self.index, self._context.agent, ""):
                 if self.read() is END:
                     raise self._context.mismatch(_ENDS_EARLY)
+                references[1:] = [sys.getrefcount(self._supply.latest)]
+        if not is_repeating:
+            return
+        # A wrapper that keeps its batches now has the replayed one in their place.
+        if not self._is_transparent or references[-1:] > references[:1]:
+            raise self._context.mismatch(_NOT_REPLAYED)
         if self._inner.has_peeked:
             # The generators are past that batch, and must not be set back.
             self._peek()
