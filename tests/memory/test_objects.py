@@ -235,9 +235,9 @@ def test_a_module_that_enters_a_dict_during_the_training_is_reported_at_the_save
     objects = Objects({"progress": progress})
     check = Unrestorable(objects)
     progress |= {"early": layers(1), "meter": Meter()}
-    assert "within the loop" not in "".join(check.warnings(()))
+    assert "within the loop" not in "".join(check.warnings())
     progress["best"] = layers(1)
-    assert "progress.best was created within the loop" in check.warnings(())[0]
+    assert "progress.best was created within the loop" in check.warnings()[0]
 
 
 def reversed_adam(parameters):

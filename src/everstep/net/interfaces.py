@@ -1,17 +1,35 @@
 """Finds this machine's addresses: those of its interfaces, and the one that leads to a host.
 
-Workers and agents choose among them the address at which their peers connect.
+Workers and agents choose among them the address at which their peers connect. Python's standard
+library has the interfaces' names, but not their addresses. psutil has both, but sees only
+IFF_RUNNING, which a new container's interface gets up to a second after its carrier.
 """
 
 import contextlib
+import ctypes
 import ipaddress
+import os
 import socket
 from typing import Any
 
-import psutil
-
 # A route is found by connecting a UDP socket. Any port will do, since nothing is sent.
 PROBE_PORT = 9
+# These flags come from linux/if.h. With either, the interface is up and has a carrier.
+_IFF_RUNNING = 0x40
+_IFF_LOWER_UP = 0x10000
+# Where the address lies in `struct sockaddr_in` and `struct sockaddr_in6`, and its length.
+_OFFSET_AND_LENGTH: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+
+
+class _Entry(ctypes.Structure):
+    """This is the beginning of `struct ifaddrs`, an entry of a linked list."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("sockaddr", ctypes.c_void_p),
+    )
 
 
 def interface_by_address() -> dict[str, str]:
@@ -19,21 +37,34 @@ def interface_by_address() -> dict[str, str]:
 
     Raise OSError if the system does not tell.
     """
-    running = {name for name, status in psutil.net_if_stats().items() if status.isup}
-    interfaces = psutil.net_if_addrs()
+    libc = ctypes.CDLL(None, use_errno=True)
+    first = ctypes.c_void_p()
+    if libc.getifaddrs(ctypes.byref(first)) != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     found: dict[str, str] = {}
-    for family in (socket.AF_INET, socket.AF_INET6):
-        for name, entries in interfaces.items():
-            # A second address of an interface may have a label, such as "eth0:1".
-            is_running = name.partition(":")[0] in running
-            for address in (
-                ipaddress.ip_address(it.address) for it in entries if it.family == family
-            ):
-                # A peer can use such an address only together with the name of its own interface.
-                needs_scope = family == socket.AF_INET6 and address.is_link_local
-                if is_running and not needs_scope:
-                    found.setdefault(str(address), name)
+    try:
+        pointer = first.value
+        while pointer:
+            entry = _Entry.from_address(pointer)
+            if address := _usable_address(entry):
+                found.setdefault(address, os.fsdecode(entry.name))
+            pointer = entry.next
+    finally:
+        libc.freeifaddrs(first)
     return found
+
+
+def _usable_address(entry: _Entry) -> str | None:
+    if not entry.sockaddr or not entry.flags & (_IFF_RUNNING | _IFF_LOWER_UP):
+        return None
+    family = ctypes.c_ushort.from_address(entry.sockaddr).value
+    if family not in _OFFSET_AND_LENGTH:
+        return None
+    offset, length = _OFFSET_AND_LENGTH[family]
+    address = ipaddress.ip_address(ctypes.string_at(entry.sockaddr + offset, length))
+    # A peer can use such an address only together with the name of an interface of its own.
+    needs_scope = family == socket.AF_INET6 and address.is_link_local
+    return None if needs_scope else str(address)
 
 
 def route_to(address: tuple[str, int], family: socket.AddressFamily = socket.AF_UNSPEC) -> str:
