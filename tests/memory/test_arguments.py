@@ -1,12 +1,14 @@
 """What the checkpointer refuses, and what it does without an agent."""
 
 import threading
+import time
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
 import everstep as es
+from everstep.memory.resuming.first_directory import has_recent_time
 
 MODEL = {"model": torch.nn.Linear(1, 1)}
 
@@ -55,3 +57,12 @@ print(list(memory.steps(2)), len(memory.enumerate("abc")))
 def test_a_misspelled_option_is_refused_with_the_right_name():
     with pytest.raises(TypeError, match=r"'every_step'\. Did you mean 'every_steps'"):
         es.MemoryCheckpointer({"model": torch.nn.Linear(1, 1)}, every_step=5)
+
+
+@pytest.mark.parametrize(
+    "name", ["%Y-%m-%d/%H-%M-%S", "run_%m%d_%H%M", "%d.%m.%Y-%H:%M", "%b%d_%H-%M-%S_node7", "%s"]
+)
+def test_a_directory_that_is_named_after_this_start_is_recognized(name):
+    assert has_recent_time(time.strftime(f"/runs/{name}/resume"))
+    two_days_ago = time.localtime(time.time() - 48 * 3600)
+    assert not has_recent_time(time.strftime(f"/runs/{name}/resume", two_days_ago))

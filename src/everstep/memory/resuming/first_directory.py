@@ -17,6 +17,8 @@ from everstep.memory.nodes.peers import Peers
 
 # A script reaches its loop within this many minutes of naming its folder.
 SETUP_MINUTES_MAX = 60
+# These are the digits of a date with its minute. A year may come before the first.
+_DIGITS_OF_TIMES = ("%m%d%H%M", "%d%m%Y%H%M", "%m%d%Y%H%M")
 
 _NEEDS_FIXED = "The next job resumes only if it names that directory, so pass a fixed one"
 _HAS_CHANGED = "the script names another directory at each start, and this job keeps {}"
@@ -40,7 +42,7 @@ def check_named_directory(agent: AgentClient, peers: Peers, named: str, choice: 
     warning = ""
     if named_first not in ("", used):
         warning = _HAS_CHANGED.format(used)
-    elif peers.rank == 0 and choice.action is ResumeAction.START and _has_recent_time(used):
+    elif peers.rank == 0 and choice.action is ResumeAction.START and has_recent_time(used):
         warning = _HAS_TIME.format(used)
     if warning := peers.broadcast(warning):
         if peers.local_rank == 0:
@@ -51,7 +53,7 @@ def check_named_directory(agent: AgentClient, peers: Peers, named: str, choice: 
     return choice
 
 
-def _has_recent_time(path: str) -> bool:
+def has_recent_time(path: str) -> bool:
     """Return whether the path has a recent date with its minute, or a recent Unix time."""
     now = time.time()
     earliest = now - 60 * SETUP_MINUTES_MAX
@@ -60,4 +62,9 @@ def _has_recent_time(path: str) -> bool:
     digits = re.sub(r"\D", "", path)
     minutes = (now - 60 * it for it in range(SETUP_MINUTES_MAX))
     moments = (zone(it) for it in minutes for zone in (time.localtime, time.gmtime))
-    return any(time.strftime("%y%m%d%H%M", it) in digits for it in moments)
+    return any(
+        # TensorBoard names its folders like "Jan09_16-55-24".
+        time.strftime("%b%d_%H-%M", it) in path
+        or any(time.strftime(each, it) in digits for each in _DIGITS_OF_TIMES)
+        for it in moments
+    )
