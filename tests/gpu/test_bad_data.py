@@ -22,12 +22,18 @@ with es.Manager(backend="nccl") as manager:
     sampler = es.DistributedSampler(manager, data, batch_size=2, shuffle=False)
     for x in sampler.batches(torch.utils.data.DataLoader(data, batch_sampler=sampler)):
         optimizer.zero_grad()
-        is_late = sys.argv[2] in ("changed", "replaced") and x.isnan().any()
+        is_late = sys.argv[2] in ("changed", "clipped", "spread", "replaced") and x.isnan().any()
         model((x.nan_to_num() if is_late else x).cuda()).sum().backward()
-        if is_late and sys.argv[2] == "changed":
+        if is_late and sys.argv[2] in ("changed", "clipped"):
             model.module.weight.grad /= 0
-        elif is_late:
+        elif is_late and sys.argv[2] == "replaced":
             model.module.weight.grad = model.module.weight.grad / 0
+        if sys.argv[2] == "clipped":
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        elif sys.argv[2] == "spread":
+            other = torch.nn.Parameter(torch.ones(1, device="cuda"))
+            other.grad = torch.full_like(other, torch.nan if is_late else 0)
+            torch.nn.utils.clip_grad_norm_([*model.parameters(), other], 1.0)
         if sys.argv[2] == "die" and x.isnan().any() and not os.path.exists("died"):
             open("died", "w").close()
             os.kill(os.getpid(), 9)
@@ -52,7 +58,9 @@ def test_its_batch_is_skipped(spawn, tmp_path, dtype, ranks):
     assert "diverged" not in log
 
 
-@pytest.mark.parametrize("how", ["changed", pytest.param("replaced", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "how", ["changed", "clipped", "spread", pytest.param("replaced", marks=pytest.mark.soak)]
+)
 def test_a_nan_that_arises_after_the_backward_pass_is_skipped(spawn, tmp_path, how):
     assert "skipped at step 5" in log_of(spawn, tmp_path, 1, "float32", how)
 

@@ -20,6 +20,7 @@ HEADER = "header.py: read"
     ("model", "ranks", "expected"),
     [
         ("plain", 1, [FLAGS, HEADER]),
+        ("clipped", 1, [FLAGS, HEADER]),
         ("buffers", 1, [FLAGS, HEADER]),
         # The step header cannot ride on such small floats. It travels between the hosts.
         ("bfloat16", 1, [FLAGS]),

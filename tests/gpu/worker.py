@@ -133,7 +133,8 @@ def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
-    parser.add_argument("model", choices=["plain", "buffers", "bfloat16", "fsdp", "compiled"])
+    models = ["plain", "clipped", "buffers", "bfloat16", "fsdp", "compiled"]
+    parser.add_argument("model", choices=models)
     args = parser.parse_args()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dtype = torch.bfloat16 if args.model == "bfloat16" else torch.float32
@@ -168,6 +169,9 @@ def main() -> None:
                 with fakegpu.host_waits() as waits:
                     optimizer.zero_grad()
                     model(x, y).backward()
+                    if args.model == "clipped":
+                        nn.utils.clip_grad_norm_(model.parameters(), 1e6)
+                        nn.utils.clip_grad_value_(model.parameters(), 1e6)
                     result = optimizer.step()
                 step_s = time.monotonic() - began_at
                 report = {

@@ -111,7 +111,7 @@ class DistributedDataParallel(TorchsWrapper):
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
-        self._reducer.may_replace_gradients = self._options.may_replace_gradients
+        self._reducer.views.are_asked_for = self._options.may_replace_gradients
         self._reducer.bucket_bytes = self._options.bucket_bytes
         if reduce_dtype is not None:
             self._reducer.reduce_as(reduce_dtype)

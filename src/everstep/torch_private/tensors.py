@@ -45,6 +45,12 @@ def users_of_memory(tensor: Tensor) -> int:
     return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
 
 
+def has_memory_to_itself(tensor: Tensor) -> bool:
+    """Return whether no other tensor or array shares this tensor's memory."""
+    # The second user is the storage's Python object.
+    return users_of_memory(tensor) <= 2
+
+
 def moved_to(
     device: torch.device, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""With `gradient_as_bucket_view`, groups of one rank get the buffer in which they have reduced."""
+"""Groups of one rank get the buffer in which they have reduced, if that is asked for or harmless."""
 
 import pytest
 import torch
@@ -6,7 +6,7 @@ import torch
 import everstep as es
 from tests.replica_groups.engine.ranks.known_gradients import Known
 from tests.support.kit.groups import run_groups
-from tests.support.kit.loop import assert_same_weights, make_step, sgd
+from tests.support.kit.loop import assert_same_weights, make_step, sgd, wrap
 
 
 def new_net():
@@ -107,3 +107,67 @@ def test_gradients_that_travel_in_16_bits_keep_their_own_dtype():
         return net.state_dict()
 
     assert_same_weights(run_groups(2, train))
+
+
+class Large(torch.nn.Module):
+    """Both parameters are in one bucket. After `module(x).backward()`, each gradient is `x`."""
+
+    def __init__(self, length=1 << 16):
+        super().__init__()
+        self.first = torch.nn.Parameter(torch.zeros(length))
+        self.second = torch.nn.Parameter(torch.zeros(length))
+
+    def forward(self, x):
+        return (x * self.first).sum() + (x * self.second).sum()
+
+
+@pytest.mark.parametrize(("length", "blocks"), [(1 << 16, 1), ((1 << 16) + 1, 2)])
+def test_large_new_gradients_become_views_by_default_if_they_stay_aligned(length, blocks):
+    def train(manager, group):
+        net = Large(length)
+        model, optimizer = wrap(manager, net)
+        for step in manager.steps(3):
+            optimizer.zero_grad()
+            model(step + 2.0 * group).backward()
+            assert len(blocks_of(net)) == blocks
+            assert (net.first.grad == step + 1).all()
+            assert optimizer.step()
+
+    run_groups(2, train)
+
+
+@pytest.mark.parametrize("way", ["from_a_hook", "as_an_array", "set_by_the_script"])
+def test_by_default_a_gradient_that_the_script_knows_gets_the_average(way):
+    def train(manager, group):
+        net = Large()
+        known = []
+        if way != "set_by_the_script":
+            take = torch.Tensor.numpy if way == "as_an_array" else lambda it: it
+            net.first.register_post_accumulate_grad_hook(lambda it: known.append(take(it.grad)))
+        model, optimizer = wrap(manager, net)
+        for step in manager.steps(3):
+            optimizer.zero_grad()
+            if way == "set_by_the_script":
+                known.append(torch.zeros_like(net.first))
+                net.first.grad = known[-1][:]
+            model(step + 2.0 * group).backward()
+            net.first.grad.mul_(2)
+            assert (known[-1] == 2 * step + 2).all()
+            assert optimizer.step()
+
+    run_groups(2, train)
+
+
+def test_by_default_the_gradients_that_a_script_collects_keep_one_bucket_at_most():
+    def train(manager, group):
+        net = Large()
+        model, optimizer = wrap(manager, net)
+        kept = []
+        for step in manager.steps(4):
+            optimizer.zero_grad()
+            model(step + 2.0 * group).backward()
+            assert optimizer.step()
+            kept.append(net.first.grad)
+        return [(it[0].item(), it.untyped_storage().nbytes() // it.nbytes) for it in kept]
+
+    assert run_groups(2, train) == [[(1, 2), (2, 1), (3, 1), (4, 1)]] * 2

@@ -16,7 +16,7 @@ end of a pass. The module's own hook, `BeforeForward`, is at the end of this fil
 """
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -25,10 +25,7 @@ from torch.utils.hooks import RemovableHandle
 from everstep.core.types import Quorum
 from everstep.errors import ConfigError
 from everstep.replica_groups.engine.api import EngineApi, WarningRanks
-from everstep.replica_groups.engine.ranks.copied_gradients import (
-    CopiedGradients,
-    with_new_gradients,
-)
+from everstep.replica_groups.engine.ranks.copied_gradients import CopiedGradients
 from everstep.replica_groups.engine.ranks.copies import Copies
 from everstep.replica_groups.engine.ranks.inner_parallelism import (
     changes_gradients_at_the_end,
@@ -45,6 +42,7 @@ from everstep.replica_groups.engine.reductions.module_buffers import (
     parameters_of,
 )
 from everstep.replica_groups.gradients.backward_pass import BackwardPass, PassEndWatcher
+from everstep.replica_groups.gradients.bucket_views import BucketViews
 from everstep.replica_groups.gradients.shared_buffers import SharedBuffers
 from everstep.replica_groups.gradients.stand_ins import StandIns
 from everstep.replica_groups.gradients.trained_parameters import TrainedParameters
@@ -106,8 +104,7 @@ class Reducer:
         self._stand_ins = StandIns(module)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
-        # `gradient_as_bucket_view`: whether any `.grad` may be replaced by a view of a bucket.
-        self.may_replace_gradients = False
+        self.views = BucketViews(self._parameters)
         # The size of a bucket, if the script has chosen one.
         self.bucket_bytes: int | None = None
         # `_install_hooks` sets this.
@@ -225,8 +222,7 @@ class Reducer:
             self._share_initial_values()
         # Hook any parameters that the script has unfrozen since the last pass.
         self._trained.buckets()
-        if self.may_replace_gradients:
-            self._trained.reclaim_buffers()
+        self._trained.reclaim_buffers()
         self._forget_failed_backward_pass()
         if self._copied_gradients is not None:
             self._copied_gradients.free_unused_rows()
@@ -423,8 +419,10 @@ class Reducer:
         if self._engine.has_ended:
             return
         copied = self._copied_gradients
-        if copied is not None and not copied.knows_of_views:
-            copied.allow_views(self._viewable(parameter))
+        if self.views.viewable_ids is None:
+            viewable_ids = self.views.note_first_gradient(parameter)
+            if copied is not None:
+                copied.allow_views(viewable_ids)
         if not self._reduces_gradients:
             if self._probes.is_trial:
                 # A suspect batch is being retried, so check each accumulating pass for NaN.
@@ -460,12 +458,6 @@ class Reducer:
         while self._overlaps and backward.has_complete_bucket:
             self._reduce_next(backward)
 
-    def _viewable(self, first: torch.Tensor) -> Sequence[torch.Tensor]:
-        """Return the parameters whose `.grad` may become a view. `first` has the first gradient."""
-        if self.may_replace_gradients:
-            return self._parameters
-        return with_new_gradients(self._parameters, first)
-
     def _on_backward_end(self) -> None:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
         # With `sampler.steps()`, a step reduces only one backward pass: that of its final batch.
@@ -500,6 +492,7 @@ class Reducer:
         self._probes.pass_ended()
         if self._copied_gradients is not None:
             self._copied_gradients.gather()
+        self.views.average_ended()
         self._engine.step_gradients.note_averaged(self._parameters)
 
     def _reduce_rest(self) -> None:
@@ -526,9 +519,8 @@ class Reducer:
             # The first bucket is small, and the last is never gathered early.
             self._copied_gradients.add(bucket, gathers_early=len(backward.buckets) > 2)
         else:
-            gives_views = self.may_replace_gradients and not self._has_other_owner
-            reduction = GradientReduction(bucket, self._probes, gives_views=gives_views)
-            self._reduce_between_groups(reduction)
+            views = None if self._has_other_owner else self.views
+            self._reduce_between_groups(GradientReduction(bucket, self._probes, views))
         backward.launched += 1
 
     def _reduce_between_groups(self, reduction: GradientReduction) -> None:

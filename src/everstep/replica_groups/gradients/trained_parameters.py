@@ -52,8 +52,7 @@ class TrainedParameters:
     def reclaim_buffers(self) -> None:
         """Take back the buffers of which the script has no view left, to make room on a GPU.
 
-        With `gradient_as_bucket_view`, a bucket's buffer is *shown* to the script: each `.grad` is
-        a view of it, until `zero_grad()` drops them.
+        A buffer that is *shown* to the script has each `.grad` as a view, until `zero_grad()`.
         """
         for buckets in self._buckets_for.values():
             for bucket in buckets:

@@ -12,6 +12,7 @@ from everstep.errors import StepInterrupted
 from everstep.replica_groups.collectives.process_group import ReduceOp, Work, nothing
 from everstep.replica_groups.engine.reductions.buckets import Bucket, GradientReduction
 from everstep.replica_groups.engine.reductions.reduction_log import TensorReduction
+from everstep.replica_groups.gradients.bucket_views import BucketViews
 from tests.support.local_group import LocalProcessGroup
 
 GARBAGE = 666.0
@@ -146,7 +147,7 @@ def test_a_second_pass_into_a_view_is_reduced_again_from_what_the_script_has_lef
     parameter.grad = torch.full_like(parameter, 2.0)
     for addend in (0.0, 3.0):
         parameter.grad += addend
-        reduction = GradientReduction(bucket, gives_views=True)
+        reduction = GradientReduction(bucket, views=BucketViews([], are_asked_for=True))
         abandoned = reduction.issue(group, ALONE)
         abandoned.write()
         reduction.issue(group, ALONE).has_ended = True

@@ -15,6 +15,7 @@ from everstep.replica_groups.engine.reductions.module_buffers import (
     buffers_of,
 )
 from everstep.replica_groups.engine.reductions.reduction_log import Reduction
+from everstep.replica_groups.gradients.bucket_views import BucketViews
 from tests.support.local_group import LocalProcessGroup
 
 PAIR = Quorum(QuorumId(1, 1), (Member(MemberId("a", 1)), Member(MemberId("b", 1))))
@@ -79,7 +80,10 @@ def sparse(like: torch.Tensor) -> torch.Tensor:
 def test_gradients_of_any_kind_are_the_same_as_views_and_as_copies(dtype: torch.dtype) -> None:
     here = parameters(dtype, [dense, None, dense, None, dense])
     there = parameters(dtype, [dense, dense, None, None, dense])
-    has, lacks = GradientReduction(Bucket(here), gives_views=True), GradientReduction(Bucket(there))
+    has, lacks = (
+        GradientReduction(Bucket(here), views=BucketViews([], are_asked_for=True)),
+        GradientReduction(Bucket(there)),
+    )
     headers = [StepHeader(Contribution(digest=7 + rank)) for rank in range(2)]
     carries = [
         reduction.carry(header) for reduction, header in zip((has, lacks), headers, strict=True)
@@ -99,7 +103,10 @@ def test_sparse_gradients_stay_sparse_where_nobody_has_a_dense_one() -> None:
         parameters(torch.float32, [None, dense]),
     )
     both_hold_the_sum(
-        [GradientReduction(Bucket(here), gives_views=True), GradientReduction(Bucket(there))]
+        [
+            GradientReduction(Bucket(here), views=BucketViews([], are_asked_for=True)),
+            GradientReduction(Bucket(there)),
+        ]
     )
     for one, other, is_sparse in zip(here, there, (True, False), strict=True):
         assert one.grad is not None

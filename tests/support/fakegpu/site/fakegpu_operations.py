@@ -110,6 +110,9 @@ def _taking(name, args):
 
 def _compute(name, *args, **kwargs):
     check_devices(_operation(name), args, kwargs)
+    if name.startswith("aten::_foreach_") and name.partition(".")[0].endswith("_"):
+        # These kernels count their writes themselves, where other operations leave it to autograd.
+        torch.autograd.graph.increment_version(args[0])
     call = _Call(name)
     host_args = call.to_host(args)
     host_kwargs = {key: call.to_host(value) for key, value in kwargs.items()}

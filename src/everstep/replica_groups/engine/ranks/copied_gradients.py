@@ -33,7 +33,6 @@ from everstep.replica_groups.engine.reductions.buckets import (
     GradientReduction,
     GradientWatch,
 )
-from everstep.torch_private.tensors import writes_to
 from everstep.torch_private.tracing import untraced
 
 # Where the rows stay allocated, a gradient of this size moves into them as soon as it is computed.
@@ -108,13 +107,10 @@ class CopiedGradients:
         self._large: dict[int, tuple[Rows, int]] = {}
         # The rows that were found free to be filled in this backward pass.
         self._fillable: set[Rows] = set()
-        # Whether `allow_views` has been called since the last `gather`.
-        self.knows_of_views = False
 
-    def allow_views(self, parameters: Iterable[torch.Tensor]) -> None:
+    def allow_views(self, parameter_ids: set[int]) -> None:
         """Let the next average replace the `.grad` of these parameters by views of the rows."""
-        self.knows_of_views = True
-        self._pass.viewable_ids = set(map(id, parameters))
+        self._pass.viewable_ids = parameter_ids
 
     @untraced
     def free_unused_rows(self) -> None:
@@ -218,7 +214,6 @@ class CopiedGradients:
         """End part 3, and put the averages into `.grad`. Part 2 must have ended for all buckets."""
         this = self._pass
         self._pass = _Pass()
-        self.knows_of_views = False
         for work in this.early_gathers:
             self._group_peers.wait(work)
         final_count = self._count_final(this)
@@ -255,20 +250,6 @@ class CopiedGradients:
                 "the end of a backward pass", [own_count, *extremes(scales)], is_patient=True
             )
         return count if are_equal(*scale_extremes) else 0
-
-
-def with_new_gradients(
-    parameters: Iterable[torch.Tensor], first: torch.Tensor
-) -> list[torch.Tensor]:
-    """Return the parameters whose `.grad` autograd makes anew, so that the script cannot know it.
-
-    `first` has just got the first gradient since the last average.
-    """
-    found = [parameter for parameter in parameters if parameter.grad is None]
-    # Adding to a gradient that was there would have counted as a write.
-    if first.grad is not None and writes_to(first.grad) == 0:
-        found.append(first)
-    return found
 
 
 def _count_leading(flags: Iterable[bool]) -> int:

@@ -14,7 +14,7 @@ A bucket is reduced as one flat tensor, which holds these things:
     step header   which samples each member has put into the step (header.py); only the first
                   bucket of a backward pass may have one
 
-With `gradient_as_bucket_view`, the flat tensor is then *shown*: each `.grad` becomes a view of it.
+The flat tensor is then *shown* where possible: each `.grad` becomes a view of it, which saves a copy.
 No reduction ever runs in memory that the script can reach, so its input survives a failure.
 
 An average is *final* once no failure can make the members reduce it again. If a group's ranks hold
@@ -128,6 +128,11 @@ class Bucket:
         if self._shown is not None and not self._shown.has_other_users:
             self.give_back(self._shown)
             self._shown = None
+
+    @property
+    def is_shown(self) -> bool:
+        """Whether the script had a view of an earlier buffer at the last `take`."""
+        return self._shown is not None
 
 
 class _Buffer:
@@ -249,6 +254,14 @@ class GradientWatch(Protocol):
     def note_average(self, gradients: torch.Tensor) -> None: ...
 
 
+class Views(Protocol):
+    """Decides which gradients become views of their bucket (gradients/bucket_views.py)."""
+
+    def are_given(self, bucket: Bucket) -> bool: ...
+
+    def put(self, parameter: torch.Tensor, view: torch.Tensor) -> None: ...
+
+
 class GradientReduction:
     """The reduction of one bucket in one backward pass. It is a Reduction of reduction_log.py.
 
@@ -261,12 +274,12 @@ class GradientReduction:
     _may_share_later = False
 
     def __init__(
-        self, bucket: Bucket, watch: GradientWatch | None = None, *, gives_views: bool = False
+        self, bucket: Bucket, watch: GradientWatch | None = None, views: Views | None = None
     ) -> None:
-        """With `gives_views`, `.grad` becomes a view of the result where possible."""
+        """With `views`, `.grad` becomes a view of the result where possible."""
         self.bucket = bucket
         self._watch = watch
-        self._gives_views = gives_views
+        self._views = views
         # The header of this backward pass. It says how many batches each member has contributed.
         # Every bucket of the pass reads the header, but at most one *carries* (sends) it.
         self.header: StepHeader | None = None
@@ -361,8 +374,8 @@ class GradientReduction:
         with torch.no_grad():
             if self._watch is not None:
                 self._watch.note_average(buffer.gradients)
-            if self._gives_views and self.bucket.can_be_shown:
-                self._give_views(buffer)
+            if self._views is not None and self._views.are_given(self.bucket):
+                self._give_views(buffer, self._views)
             else:
                 self._copy_results(buffer)
             if self.scale != 1.0:
@@ -372,21 +385,17 @@ class GradientReduction:
         if not self._may_share_later:
             self.release()
 
-    def _give_views(self, buffer: _Buffer) -> None:
+    def _give_views(self, buffer: _Buffer, views: Views) -> None:
         shown = self.bucket.show(buffer)
         if shown is buffer:
             # It is the script's now, and `release` must not put it into the pool.
             self._buffer = None
         marks = _summed_marks(buffer, self._gradients())
         for parameter, view, mark in zip(self.bucket.parameters, shown.views, marks, strict=True):
-            gradient = parameter.grad
             if mark < _DENSE:
                 _put_sparse_average(parameter, view, mark)
-            elif gradient is None or gradient.is_sparse or can_replace_with_view(gradient, view):
-                # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
-                parameter.grad = view.data
-            elif not has_view(parameter, view):
-                gradient.copy_(view)
+            else:
+                views.put(parameter, view)
 
     def _copy_results(self, buffer: _Buffer) -> None:
         """Copy the averages into `.grad`, also for parameters that only other members have used."""
