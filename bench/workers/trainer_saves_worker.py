@@ -1,5 +1,7 @@
 """One rank of trainer_saves.py: `trainer_saves_worker.py STRATEGY LAYERS`."""
 
+import functools
+import gc
 import json
 import sys
 import time
@@ -12,7 +14,7 @@ from tests.integrations.memory.attempt import zero_config
 from tests.integrations.memory.cpu_sharding import allow_sharding_on_cpus
 
 from everstep.integrations.huggingface import checkpoint_in_memory
-from everstep.memory.resumer import Resumer
+from everstep.memory.saving.saver import Saver
 
 # The first saves measure the state, and allocate the memory of two checkpoints.
 IN_MEMORY = range(5, 12)
@@ -24,9 +26,13 @@ class Stopwatch(transformers.TrainerCallback):
         self.pauses = {"memory": [], "own": []}
         self._ended_at = 0.0
 
+    @functools.cached_property
+    def _saver(self):
+        return next(it for it in gc.get_objects() if type(it) is Saver)
+
     def on_step_end(self, _, state, control, **__):
         # A real step outlasts the replication of the previous checkpoint, so each step is saved.
-        saver = Resumer.latest().session.saver
+        saver = self._saver
         while not saver.schedule.is_idle:
             time.sleep(0.01)
         assert saver.is_running

@@ -4,7 +4,7 @@ This file knows no loop and no loader. The script's loops (outermost_loop.py) an
 adapters use it in the same way, on all ranks:
 
     resumer = Resumer.open(options, bounds)       # None if nothing can be saved
-    resumer.restore(objects)                      # optional, for the script's own `restore()`
+    resumer.restore(loader)                       # optional, with `resumer.new_loader(objects)`
     session, resume = resumer.begin(objects, bounds)
     if resume is not None:
         resume.load()                             # optional, as often as needed on the way
@@ -35,7 +35,7 @@ from everstep.core.memory.choice import (
     why_finished,
 )
 from everstep.core.memory.history import StagePhase
-from everstep.core.memory.parts import CheckpointId, PartId
+from everstep.core.memory.parts import CheckpointId
 from everstep.core.memory.plan import (
     Load,
     ResumeFacts,
@@ -65,11 +65,9 @@ from everstep.memory.resuming.loader import CheckpointLoader
 from everstep.memory.resuming.schedule_resume import BatchAdaptation
 from everstep.memory.resuming.stored import complete_pending_rollback
 from everstep.memory.resuming.wrong_resume import WrongResume
-from everstep.memory.saved import Saved
 from everstep.memory.script_state import ScriptState
 from everstep.memory.skipping.skips import check_max_skips
 from everstep.memory.stage import OTHER_LOOPS, Stage
-from everstep.memory.stop_signal import TrainingStopped
 from everstep.monitor.file_writes import WRITES
 from everstep.monitor.saves import not_a_hang
 from everstep.running_function import RUNNING, at_early_end
@@ -121,18 +119,17 @@ class Resumer:
     # This is the one that has most recently loaded or trained any objects.
     latest: ClassVar[weakref.ref[Resumer] | None] = None
 
-    def __init__(self, stage: Stage, parts: list[PartId]) -> None:
+    def __init__(self, stage: Stage) -> None:
         self.stage = stage
-        # The files to resume from, if any: the rank's own, and then those with the tensors that are
-        # equal on all ranks.
-        self.parts = parts
+        parts = stage.parts
         self.saved_step = parts[0].checkpoint.step if parts else 0
         self._replicas = agreement.Replicas(stage.agent, stage.peers, stage.choice, parts)
-        # These are None until the script has passed its objects, and until its loop has begun.
-        self.loader: CheckpointLoader | None = None
-        self.session: MemorySession | None = None
-        self._was_restored = False
         self._has_discarded = False
+        # `begin` hands the connections and the stage's hooks over to the session.
+        self._at_finish = contextlib.ExitStack()
+        self._at_finish.callback(stage.at_finish.close)
+        self._at_finish.callback(stage.peers.close)
+        self._at_early_end = contextlib.ExitStack()
 
     @classmethod
     def open(
@@ -184,35 +181,44 @@ class Resumer:
             if not (node.allows_restarts or options.directory or RUNNING):
                 agent.warn(_NO_RESTARTS)
             options = dataclasses.replace(options, accepted_step=node.accepted_step)
-            resumer = cls(Stage(options, agent, peers, choice), parts)
-            resumer._read_record(node, met_at)
+            resumer = cls(Stage(options, agent, peers, choice, parts, node))
+            resumer._read_record(met_at)
             on_error.pop_all()
         return resumer
 
-    def _read_record(self, node: messages.NodeInfo, met_at: float) -> None:
+    def _read_record(self, met_at: float) -> None:
         """Begin to report progress to the agent, and read the checkpoint's record, if any.
 
         `met_at` is when the ranks had connected. The time since then counts as restoring.
         """
         stage = self.stage
-        stage.progress.open(stage.choice.reached if self.parts else 0, met_at)
+        stage.progress.open(stage.choice.reached if stage.parts else 0, met_at)
         stage.at_finish.callback(stage.progress.close)
         stage.agent.tell(messages.TrackProgress(stage.rank), stage.progress.descriptor)
         at_early_end(self._on_early_end)
         if stage.options.saves_at_stop:
             shield_loader_workers()
-        if self.parts:
-            encoded = stage.sizes.open(self.parts, node.former_sizes)
-            stage.saved = msgspec.msgpack.decode(encoded, type=Saved)
-        stage.skips.load(stage.saved.skips if stage.saved else None, self.saved_step)
-        stage.succession.begin(stage.saved.succession if stage.saved else None)
+        stage.skips.load(stage.record.skips if stage.parts else None, self.saved_step)
+        stage.succession.begin(stage.record.succession if stage.parts else None)
 
-    def restore(self, objects: Objects) -> bool:
+    def new_loader(self, objects: Objects) -> CheckpointLoader:
+        """Take the script's objects, once, before anything is loaded into them."""
+        stage = self.stage
+        stage.schedule.adopt(objects)
+        # Frozen weights may differ each time if they come from a checkpoint of the script's own, or
+        # from an earlier stage.
+        if not stage.schedule.edits.has_script_loaded and Resumer.latest is None:
+            stage.succession.note_weights(objects)
+        if stage.is_resuming:
+            stage.succession.check_experiment()
+        return CheckpointLoader(stage, objects)
+
+    def restore(self, loader: CheckpointLoader) -> bool:
         """Load the objects before the loop. Return False if there is no checkpoint."""
         stage = self.stage
-        loader = self._adopt(objects)
-        if stage.saved is None:
+        if not stage.is_resuming:
             return False
+        stage.sizes.prepare(loader.live.objects)
         stage.progress.update(phase=StagePhase.RESUMING)
         self.note_use()
         loader.restore()
@@ -220,7 +226,6 @@ class Resumer:
         self._replicas.start()
         stage.schedule.note_restored()
         stage.progress.update(phase=StagePhase.SETUP)
-        self._was_restored = True
         return True
 
     def leave_resume_to_script(self, why: str) -> None:
@@ -229,31 +234,39 @@ class Resumer:
         if stage.rank == 0:
             stage.agent.tell(messages.LogOnce(_OWN_RESUME_STANDS.format(why), is_warning=True))
         self._has_discarded = True
-        stage.saved = None
+        stage.is_resuming = False
         stage.sizes.end_resize()
 
     def begin(
-        self, objects: Objects, bounds: Bounds, module: str | None = None
+        self,
+        objects: Objects,
+        bounds: Bounds,
+        module: str | None = None,
+        loader: CheckpointLoader | None = None,
     ) -> tuple[MemorySession, PendingResume | None] | None:
         """Enter the outermost loop. Without a resume, the session has started saving.
 
-        `module` names the script's module that has the loop, and is None under a trainer.
+        `module` names the script's module that has the loop, and is None under a trainer. Pass the
+        `loader` that `restore` has got, if any.
 
         Return None, and finish, if the loop is empty and its stage is complete, unless the objects
         still have the state that `restore` has given them.
         """
         stage = self.stage
         self._replicas.start()
-        starts_later = stage.choice.has_own_resume(bounds) and not self._was_restored
-        if stage.saved is not None and not self._was_restored:
+        was_restored = loader is not None and loader.has_restored
+        starts_later = stage.choice.has_own_resume(bounds) and not was_restored
+        if stage.is_resuming and not was_restored:
             is_beyond = (
                 stage.rank == 0 and starts_later and stage.succession.is_out_of_reach(bounds.start)
             )
             if stage.any_rank(is_beyond):
                 self.leave_resume_to_script(_STARTS_BEYOND.format(bounds.start))
-        stage.schedule.begin(bounds, is_beyond_start=starts_later and stage.saved is not None)
+        stage.schedule.begin(bounds, is_beyond_start=starts_later and stage.is_resuming)
         stage.at_finish.callback(stage.schedule.close)
-        loader = self._adopt(objects)
+        loader = loader or self.new_loader(objects)
+        if stage.is_resuming:
+            stage.sizes.prepare(objects)
         self._settle_load(bounds, starts_later=starts_later)
 
         # Another stage's checkpointer may have loaded or trained the objects since `restore()`.
@@ -268,48 +281,36 @@ class Resumer:
         if module is not None:
             script = ScriptState(stage.agent, stage.options, stage.choice, stage.rank, module)
         found_schedulers = dict if script is None else script.schedulers
-        stage.sizes.begin(objects, found_schedulers, is_resuming=stage.saved is not None)
-        if stage.saved is None and (starts_later or self.parts):
+        stage.sizes.begin(objects, found_schedulers, is_resuming=stage.is_resuming)
+        if not stage.is_resuming and (starts_later or stage.parts):
             stage.skips.forget()
         may_skip = stage.options.max_skips > 0
         stage.agent.tell(messages.EnterLoop(bounds, stage.skips.known, may_skip))
         stage.progress.update(phase=StagePhase.RESUMING, is_unfinished=True)
-        step = 0 if stage.saved is None else self.saved_step
+        step = self.saved_step if stage.is_resuming else 0
         session = MemorySession(stage, loader, script, step, self._replicas.finish)
 
         self._restore_splits(session)
         stage.start.compare(
-            objects, stage.saved.start if stage.saved else None, is_resuming=bool(stage.saved)
+            objects,
+            stage.record.start if stage.is_resuming else None,
+            is_resuming=stage.is_resuming,
         )
         resume = None
-        if stage.saved is not None:
-            facts = self._facts(stage.saved, session, bounds, starts_later=starts_later)
-            resume = PendingResume(self, session, stage.saved, facts, bounds, are_objects_restored)
+        if stage.is_resuming:
+            facts = self._facts(session, bounds, starts_later=starts_later)
+            resume = PendingResume(self, session, facts, bounds, are_objects_restored)
             loader.edits.has_own_resume = not resume.plan.is_setup_unchanged
         stage.start.settle(resume.plan if resume else None)
         if resume and resume.plan.refuses_other_split and (names := session.splits.unrestorable):
             resume.wrong.refuse(_LOST_SPLIT.format(", ".join(names)))
         session.watch()
-        self.session = session
+        self._at_finish.pop_all()
+        self._at_finish.callback(session.finish)
+        self._at_early_end.callback(session.join)
         if resume is None:
             session.start_anew(bounds.steps_before or 0)
         return session, resume
-
-    def _adopt(self, objects: Objects) -> CheckpointLoader:
-        """Take the script's objects. `restore` and `begin` both get the same ones."""
-        stage = self.stage
-        if self.loader is None:
-            stage.schedule.adopt(objects)
-            # Frozen weights may differ each time if they come from a checkpoint of the script's
-            # own, or from an earlier stage.
-            if not stage.schedule.edits.has_script_loaded and Resumer.latest is None:
-                stage.succession.note_weights(objects)
-            if stage.saved is not None:
-                stage.succession.check_experiment()
-            self.loader = CheckpointLoader(stage, self.parts, objects)
-        if stage.saved is not None:
-            stage.sizes.prepare(objects)
-        return self.loader
 
     def _settle_load(self, bounds: Bounds, *, starts_later: bool) -> None:
         """Agree on whether the chosen checkpoint is still to be used. Raise if the attempt ends."""
@@ -323,7 +324,7 @@ class Resumer:
                 stage.choice = msgspec.structs.replace(
                     choice, action=ResumeAction.START, checkpoint=None, finished=None
                 )
-                stage.saved = None
+                stage.is_resuming = False
             case Load.OWN_CHECKPOINT:
                 self.discard()
             case Load.RESTART:
@@ -333,14 +334,13 @@ class Resumer:
             case Load.REFUSE:
                 raise directory_error(stage.agent, stage.options, choice.reason)
             case Load.FINISHED:
-                if stage.saved is not None and choice.left_at is None:
-                    stage.files.restore(stage.saved.files, self.saved_step)
+                if stage.is_resuming and choice.left_at is None:
+                    stage.files.restore(stage.record.files, self.saved_step)
                 raise stage.finished(why_finished(choice, bounds))
 
-    def _facts(
-        self, saved: Saved, session: MemorySession, bounds: Bounds, *, starts_later: bool
-    ) -> ResumeFacts:
+    def _facts(self, session: MemorySession, bounds: Bounds, *, starts_later: bool) -> ResumeFacts:
         stage = self.stage
+        saved = stage.record
         choice = stage.choice
         script = session.script
         edits = session.loader.edits
@@ -356,7 +356,7 @@ class Resumer:
             has_other_options=edits.has_other_options,
             has_other_command=saved.schedule is None or saved.schedule.command != command,
             has_other_ranks=stage.sizes.resize is not None,
-            was_restored=self._was_restored,
+            was_restored=session.loader.has_restored,
             starts_later=starts_later,
             has_other_counters=script is not None
             and has_other_counters(session.objects, bounds.start, saved.position),
@@ -377,7 +377,7 @@ class Resumer:
                 )
             return equal if stage.peers.world_size > 1 else {}
 
-        if names := session.splits.begin(stage.saved.splits if stage.saved else (), common):
+        if names := session.splits.begin(stage.record.splits if stage.is_resuming else (), common):
             stage.agent.tell(messages.LogOnce(_OTHER_SPLIT.format(", ".join(names))))
 
     def note_use(self) -> None:
@@ -385,29 +385,19 @@ class Resumer:
         Resumer.latest = weakref.ref(self)
 
     def discard(self) -> None:
-        """Reject all checkpoints so far. One rank may call this alone."""
+        """Before `begin`, reject all checkpoints so far. One rank may call this alone."""
         self._has_discarded = True
-        if self.session is None:
-            self.stage.agent.tell(messages.Discard(CheckpointId(self.stage.choice.generation)))
-        else:
-            self.session.discard()
+        self.stage.agent.tell(messages.Discard(CheckpointId(self.stage.choice.generation)))
 
     def finish(self) -> None:
-        if self.session is None:
-            self.stage.peers.close()
-            self.stage.at_finish.close()
-        else:
-            self.session.finish()
+        self._at_finish.close()
 
     def _on_early_end(self, error: BaseException) -> None:
         """End the background thread, since `es.restartable` is about to call the script again."""
         check_after_failure(error)
         self.stage.peers.close()
         self.finish()
-        if self.session is not None:
-            self.session.saver.join()
-            if self.session.saver.has_stopped:
-                raise TrainingStopped
+        self._at_early_end.close()
 
 
 class PendingResume:
@@ -417,7 +407,6 @@ class PendingResume:
         self,
         resumer: Resumer,
         session: MemorySession,
-        saved: Saved,
         facts: ResumeFacts,
         bounds: Bounds,
         are_objects_restored: bool,
@@ -427,11 +416,11 @@ class PendingResume:
         self._session = session
         self._loader = session.loader
         self._script = script = session.script
-        self._saved = saved
+        self._saved = stage.record
         self._bounds = bounds
         self._are_objects_restored = are_objects_restored
         # These are the loop's own bytes, from its LoopView at the save.
-        self.position = saved.position
+        self.position = stage.record.position
         self.was_restored = facts.was_restored
         self.plan: ResumePlan = plan_resume(facts)
         self.wrong = WrongResume(
@@ -509,7 +498,7 @@ class PendingResume:
             lost_times = script.found.lost_times if script and script.found else ()
             comparison = script.comparison if script else None
             proofs = Proofs(plan, self.wrong, comparison, lost_times, stage.options.restore)
-            check = session.checks.compare(self._resumer.parts[0], proofs)
+            check = session.checks.compare(stage.parts[0], proofs)
             check.about_other_batches = about_other_batches
             check.note_start(saved.integers, session.integers())
             check.note_batch(saved.batch_checksum, batch_checksum)
@@ -551,5 +540,5 @@ class PendingResume:
             without, self._session.variables, is_final=True, read_changes=read_changes
         )
         set_states(self._session.objects.generators(), stage.sizes.resume(self._saved))
-        stage.saved = None
+        stage.is_resuming = False
         self._loader.keep_if_incomplete(self._session.variables)

@@ -5,8 +5,13 @@ checkpointer `name`. A stage is *complete* once its loop has ended and a later s
 """
 
 import contextlib
+import functools
+
+import msgspec
 
 from everstep.core.memory.choice import Choice
+from everstep.core.memory.messages import NodeInfo
+from everstep.core.memory.parts import PartId
 from everstep.memory.errors import failing_with_peers, finished_error, mismatch_error
 from everstep.memory.loaders.context import Context
 from everstep.memory.nodes.agent_client import AgentClient
@@ -30,15 +35,27 @@ OTHER_LOOPS = (
 class Stage:
     """The parts that a Resumer, its MemorySession and the loop all use."""
 
-    def __init__(self, options: Options, agent: AgentClient, peers: Peers, choice: Choice) -> None:
+    def __init__(
+        self,
+        options: Options,
+        agent: AgentClient,
+        peers: Peers,
+        choice: Choice,
+        parts: list[PartId],
+        node: NodeInfo,
+    ) -> None:
         self.options = options
         self.agent = agent
         self.peers = peers
         self.rank = peers.rank
         # The ranks' common decision whether to resume, and from which checkpoint.
         self.choice = choice
-        # The record of the checkpoint from which the training has yet to resume, if any.
-        self.saved: Saved | None = None
+        # The files to resume from, if any: the rank's own, and then those with the tensors that are
+        # equal on all ranks.
+        self.parts = parts
+        self._node = node
+        # The checkpoint has neither been given up nor been loaded for the last time.
+        self.is_resuming = bool(parts)
         self.progress = ProgressFile()
         self.sizes = Sizes(agent, peers, options, choice)
         self.schedule = ScheduleResume(agent, options, self.sizes, peers.world_size)
@@ -47,6 +64,17 @@ class Stage:
         self.start = SameStart(agent, peers, options)
         self.files = SetupFiles(agent, options.directory, peers.rank)
         self.at_finish = contextlib.ExitStack()
+
+    @functools.cached_property
+    def record(self) -> Saved:
+        """What the checkpoint has besides the objects. All ranks first read this together."""
+        encoded = self.sizes.open(self.parts, self._node.former_sizes)
+        return msgspec.msgpack.decode(encoded, type=Saved)
+
+    @property
+    def saved(self) -> Saved | None:
+        """The record, while the stage `is_resuming`. The trainers' adapters read this."""
+        return self.record if self.is_resuming else None
 
     def any_rank(self, flag: bool) -> bool:
         """Return whether any rank has passed True. This waits for all ranks, without a timeout.

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from everstep.memory.resumer import Resumer
 from tests.support.proc import kill_own_group
+from tests.support.sessions import latest_session
 
 
 class Attempt:
@@ -46,7 +46,7 @@ class Attempt:
             self.counts["file"] = sys.stdout
         if "tokens" in self.counts:
             self.counts["tokens"] += 1
-        saver = Resumer.latest().session.saver
+        saver = latest_session().saver
         # Waiting for each save keeps a busy machine from changing the step of a resume.
         while done >= self._first + 2 and not saver.schedule.is_idle and saver.is_running:
             time.sleep(0.001)
@@ -56,7 +56,7 @@ class Attempt:
         if done in self.get("faults", ()) or done == self.get("diverges"):
             if done != self.get("diverges"):
                 marker.touch()
-            Resumer.latest().session.objects.trained_parameters()[0].detach().fill_(float("nan"))
+            latest_session().objects.trained_parameters()[0].detach().fill_(float("nan"))
         if done in self.get("kills", ()):
             marker.touch()
             kill_own_group()

@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
-from everstep.memory.resumer import Resumer
 from everstep.settings.worker_environment import memory_server_address
+from tests.support.sessions import latest_session
 
 # The scripts are a few lines at module level, which a loader's workers must not run again.
 torch.multiprocessing.set_start_method("fork", force=True)
@@ -66,7 +66,7 @@ def arrange_disturbance():
 
 
 def _after_step(kind, is_due):
-    session = Resumer.latest and Resumer.latest() and Resumer.latest().session
+    session = latest_session()
     schedule = session.saver.schedule if session else None
     while schedule and not schedule.is_idle:
         time.sleep(0.001)
@@ -124,7 +124,7 @@ def hold():
     """Wait until the file "go" exists, or the job is asked to stop at a step boundary."""
     if not memory_server_address():
         return
-    schedule = Resumer.latest().session.saver.schedule
+    schedule = latest_session().saver.schedule
     Path(f"held-{RANK}").touch()
     while not Path("go").exists() and schedule.stop_step == float("inf"):
         time.sleep(0.005)
