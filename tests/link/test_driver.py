@@ -125,10 +125,8 @@ def test_another_threads_earlier_deadline_rings_in_time() -> None:
         driver.receive(loop.time() + 3600)
 
         def train() -> None:
-            with lock:
-                # as a training thread that calls the machine itself
-                machine.due.append(loop.time() + 0.01)
-            driver.wake()
+            # as a training thread that calls the machine itself
+            driver.run(lambda now: machine.due.append(now + 0.01) or [])
 
         thread = threading.Thread(target=train)
         thread.start()

@@ -21,7 +21,7 @@ import signal
 import socket
 import ssl
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import NoReturn
 
 from aiohttp import web
@@ -124,35 +124,13 @@ class Lighthouse:
     def in_thread(cls, settings: LighthouseSettings) -> Iterator[Lighthouse]:
         """Return a context manager that runs a Lighthouse on a background thread, and yields it."""
         lighthouse = cls(settings)
-        ready: concurrent.futures.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = (
-            concurrent.futures.Future()
-        )
 
-        async def until_stopped() -> None:
-            stop = asyncio.Event()
+        async def until_stopped(wait_for_stop: Callable[[], Awaitable[object]]) -> None:
             async with lighthouse:
-                ready.set_result((asyncio.get_running_loop(), stop))
-                await stop.wait()
+                await wait_for_stop()
 
-        def thread_main() -> None:
-            try:
-                run_until_complete(until_stopped)
-            except BaseException as error:
-                # An error during the start goes to the thread that waits for it. A later one is a
-                # bug, and is printed.
-                if ready.done():
-                    raise
-                ready.set_exception(error)
-
-        thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
-        thread.start()
-        loop, stop = ready.result(START_TIMEOUT_S)
-        try:
+        with running_on_thread(until_stopped, STOP_TIMEOUT_S):
             yield lighthouse
-        finally:
-            with contextlib.suppress(RuntimeError):  # the loop has ended
-                loop.call_soon_threadsafe(stop.set)
-            thread.join(STOP_TIMEOUT_S)
 
     @contextlib.asynccontextmanager
     async def behind_door(
@@ -288,6 +266,41 @@ async def _serve_whenever_leading(
             on_ready(lighthouse)
             why = await lighthouse.deposed()
         log.warning("this lighthouse is no longer the leader: %s; it is now on standby", why)
+
+
+@contextlib.contextmanager
+def running_on_thread(
+    main: Callable[[Callable[[], Awaitable[object]]], Coroutine[None, None, None]],
+    stop_timeout_s: float,
+) -> Iterator[None]:
+    """Run `main` on a thread. The block begins when `main` awaits its argument, and ends that wait."""
+    ready = concurrent.futures.Future[Callable[[], object]]()
+
+    async def wait_for_stop() -> None:
+        stop = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        ready.set_result(lambda: loop.call_soon_threadsafe(stop.set))
+        await stop.wait()
+
+    def thread_main() -> None:
+        try:
+            run_until_complete(lambda: main(wait_for_stop))
+        except BaseException as error:
+            # An error during the start goes to the thread that waits for it. A later one is a bug,
+            # and is printed.
+            if ready.done():
+                raise
+            ready.set_exception(error)
+
+    thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
+    thread.start()
+    ask_to_stop = ready.result(START_TIMEOUT_S)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            ask_to_stop()
+        thread.join(stop_timeout_s)
 
 
 def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:

@@ -7,16 +7,13 @@ runs (proxy.py). All of this runs on one thread of the agent.
 """
 
 import asyncio
-import concurrent.futures
 import contextlib
 import dataclasses
-import functools
 import logging
 import secrets
 import socket
-import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
 from aiohttp import web
@@ -32,7 +29,7 @@ from everstep.core.failover.cluster_inputs import (
 from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, Post
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.messages import JournalRecord
-from everstep.lighthouse.app import START_TIMEOUT_S, STOP_TIMEOUT_S, Lighthouse, run_until_complete
+from everstep.lighthouse.app import STOP_TIMEOUT_S, Lighthouse, running_on_thread
 from everstep.lighthouse.cluster_links import ClusterLinks
 from everstep.lighthouse.cluster_state import ClusterState
 from everstep.lighthouse.endpoint_names import EndpointNames
@@ -164,34 +161,15 @@ class FailoverNode:
     @contextlib.contextmanager
     def running(self) -> Iterator[FailoverNode]:
         """Be in the cluster until the block ends. Then hand the lead over, and stop voting."""
-        # Once the thread has started up, it sets this future's result to the Event that stops it.
-        ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
-
-        def thread_main() -> None:
-            try:
-                run_until_complete(functools.partial(self._run, ready))
-            except BaseException as error:
-                # An error during the start goes to the thread that waits for it.
-                if ready.done():
-                    raise
-                ready.set_exception(error)
-
-        thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
-        thread.start()
-        stop = ready.result(START_TIMEOUT_S)
-        try:
+        with running_on_thread(self._run, LEAVE_TIMEOUT_S + STOP_TIMEOUT_S):
             yield self
-        finally:
-            with contextlib.suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(stop.set)
-            thread.join(LEAVE_TIMEOUT_S + STOP_TIMEOUT_S)
 
     def _on_loop[Result](self, work: Coroutine[None, None, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     # ---- the thread
 
-    async def _run(self, ready: concurrent.futures.Future[asyncio.Event]) -> None:
+    async def _run(self, wait_for_stop: Callable[[], Awaitable[object]]) -> None:
         self._loop = asyncio.get_running_loop()
         async with contextlib.AsyncExitStack() as stack:
             runner = web.AppRunner(self._agent_http_app(), access_log=None, shutdown_timeout=0.1)
@@ -209,9 +187,7 @@ class FailoverNode:
             stack.push_async_callback(self._proxy.close)
             leading = self._loop.create_task(self._lead_whenever_elected())
             stack.push_async_callback(self._stop_leading, leading)
-            stop = asyncio.Event()
-            ready.set_result(stop)
-            await stop.wait()
+            await wait_for_stop()
             await self._leave()
 
     async def _leave(self) -> None:

@@ -27,7 +27,7 @@ class Driver[EventT]:
 
     `perform` must not block, and must not call the driver.
 
-    Pass a `lock` if other threads use the state machine. Then `receive`, `run` and `wake` may be
+    Pass a `lock` if other threads use the state machine. Then `receive` and `run` may be
     called from any thread, and `perform` runs under the lock. Without a lock, everything belongs
     to the loop's thread.
 
@@ -78,11 +78,6 @@ class Driver[EventT]:
             if self._is_closed:
                 return
             self._perform(call(self._clock()))
-            self._arm()
-
-    def wake(self) -> None:
-        """Update the timer. Call this after calling the machine directly, without the driver."""
-        with self._lock:
             self._arm()
 
     def _arm(self) -> None:

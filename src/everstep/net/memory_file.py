@@ -48,13 +48,13 @@ def free_memory_bytes() -> int:
     return free
 
 
-def oom_kills() -> int:
+def oom_kills(*, or_on_machine: bool = False) -> int:
     """Return how many processes the kernel has killed for lack of memory, or 0 if it hides that.
 
-    The count is for this process's cgroup, or else for the machine.
+    The count is for this process's cgroup. Without one, `or_on_machine` gives the machine's.
     """
     files = [it / name for it in _own_cgroups() for name in ("memory.events", "memory.oom_control")]
-    for file in (*files, Path("/proc/vmstat")):
+    for file in (*files, Path("/proc/vmstat")) if or_on_machine else files:
         with contextlib.suppress(OSError, KeyError, ValueError):
             return _numbers_in(file)["oom_kill"]
     return 0
@@ -63,12 +63,13 @@ def oom_kills() -> int:
 def _own_cgroups() -> list[Path]:
     """Return the folders from the innermost cgroup outward. A container sees only some of them."""
     folders = []
-    with contextlib.suppress(FileNotFoundError):
+    with contextlib.suppress(OSError):
         for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
             _, controllers, name = line.split(":", 2)
-            if controllers in ("", "memory"):
+            if not controllers or "memory" in controllers.split(","):
                 own = Path(name.lstrip("/"))
-                folders += [_CGROUPS / controllers / folder for folder in (own, *own.parents)]
+                root = _CGROUPS / "memory" if controllers else _CGROUPS
+                folders += [root / folder for folder in (own, *own.parents)]
     return folders
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from everstep.launcher.config.settings import RunAs
-from everstep.launcher.workers.death_watch import ExitStatus, find_counter, is_dying, oom_kills
+from everstep.launcher.workers.death_watch import ExitStatus, is_dying
 from everstep.launcher.workers.starter import Starter
 from everstep.monitor.life_mutex import wait_for_release
 from everstep.monitor.page import W_PID, W_RECORDER_FILE, W_SIGNALLED
@@ -263,22 +263,3 @@ def test_a_stopped_worker_is_in_state_t(starter: Starter, scripts: Scripts) -> N
         wait_until(lambda: worker.process.state() == "T")
         worker.process.signal_group(signal.SIGKILL)
         assert worker.wait() == ExitStatus(signal=signal.SIGKILL)
-
-
-def test_the_kernels_kills_for_want_of_memory_are_counted(tmp_path: Path) -> None:
-    (tmp_path / "memory.events").write_text("oom 1\noom_kill 3\n")
-    assert oom_kills(f"{tmp_path}/memory.events") == 3
-    assert oom_kills(f"{tmp_path}/nothing") == 0
-
-
-def test_the_counter_is_found_in_either_hierarchy_and_in_containers(tmp_path: Path) -> None:
-    v2, v1 = f"{tmp_path}/v2", f"{tmp_path}/v1"
-    for path in ("v2/job/memory.events", "v2/memory.events", "v1/memory/job/memory.oom_control"):
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_text("oom_kill 0\n")
-    assert find_counter("0::/job\n", v2) == f"{v2}/job/memory.events"
-    assert find_counter("0::/../other\n", v2) == f"{v2}/memory.events"
-    assert (
-        find_counter("9:cpu:/x\n4:memory:/job\n0::/\n", v1) == f"{v1}/memory/job/memory.oom_control"
-    )
-    assert find_counter("4:memory:/elsewhere\n", v1) is None

@@ -108,11 +108,6 @@ class WorkerExited(msgspec.Struct, frozen=True, kw_only=True):
         return self.code == 0
 
     @property
-    def notes(self) -> tuple[ScriptNote, ...]:
-        """The note of this worker, and that of the worker which raised the first exception."""
-        return (self.note,) if self.error is None else (self.note, self.error.note)
-
-    @property
     def cannot_start(self) -> bool:
         """Whether the script, or the way in which it was called, is wrong from its start."""
         kind = self.error.kind if self.error is not None else None

@@ -12,10 +12,8 @@ In this file, a "group" is a Unix process group or a cgroup, never a replica gro
 
 import contextlib
 import dataclasses
-import functools
 import logging
 import os
-import re
 import signal
 import threading
 import time
@@ -25,6 +23,7 @@ from pathlib import Path
 from everstep.monitor.life_mutex import wait_for_release
 from everstep.monitor.page import Words
 from everstep.monitor.processes import has_signal, in_group, process, read_stat
+from everstep.net.memory_file import oom_kills
 
 _CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
 
@@ -319,50 +318,3 @@ def _is_exiting(path: str) -> bool:
     if not fields or fields[_STATE_FIELD] in _ZOMBIE_OR_DEAD:
         return True
     return bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)
-
-
-# ---- the kernel's counter of out-of-memory (OOM) kills
-
-
-@functools.cache
-def _own_counter_file() -> str | None:
-    try:
-        return find_counter(Path("/proc/self/cgroup").read_text(encoding="utf-8"))
-    except OSError:
-        return None
-
-
-def oom_kills(path: str | None = None) -> int:
-    """Return how many processes the OOM killer has killed, or 0 if the counter is unreadable.
-
-    `path` is the file with the counter. It defaults to the file of this process's memory cgroup.
-    """
-    path = path or _own_counter_file()
-    if path is None:
-        return 0
-    try:
-        text = Path(path).read_text(encoding="utf-8")
-    except OSError:
-        return 0
-    found = re.search(r"^oom_kill (\d+)", text, re.MULTILINE)
-    return int(found[1]) if found else 0
-
-
-def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
-    """Return the file that counts OOM kills, if any. `groups` is the text of /proc/self/cgroup."""
-    if version_1 := re.search(r"^\d+:(?:[^:]*,)?memory(?:,[^:]*)?:(.*)$", groups, re.MULTILINE):
-        root = f"{mounted_at}/memory"
-        group = version_1[1].rstrip("/")
-        name = "memory.oom_control"
-    elif version_2 := re.search(r"^0::(.*)$", groups, re.MULTILINE):
-        root = mounted_at
-        group = version_2[1].rstrip("/")
-        name = "memory.events"
-    else:
-        return None
-    # In a container, `root` is often the container's own cgroup already. The file is then directly
-    # in `root`, and not below `group`.
-    for place in (f"{root}{group}/{name}", f"{root}/{name}"):
-        if os.access(place, os.R_OK):
-            return place
-    return None

@@ -76,8 +76,7 @@ class Subscription:
         self._follow = follow
         self._kinds = frozenset(one_or_several(kinds)) if kinds is not None else None
         self._cursor = after
-        # A None in the queue marks the end of the subscription.
-        self._queue: queue.Queue[JobEvent | None] = queue.Queue(QUEUE_MAX)
+        self._queue: queue.Queue[JobEvent] = queue.Queue(QUEUE_MAX)
         self._error: EverstepError | None = None
         self._closed = threading.Event()
         self._socket: socket.socket | None = None
@@ -97,17 +96,12 @@ class Subscription:
     def close(self) -> None:
         """Stop the iteration, even if it is blocked. Unread events are dropped."""
         self._closed.set()
-        with contextlib.suppress(queue.Empty):
-            while True:
-                self._queue.get_nowait()
+        self._queue.shutdown(immediate=True)
         if self._socket is not None:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
         if self._thread.ident is not None:
             self._thread.join(CONNECT_TIMEOUT_S)
-        # The end marker may have been dropped with the events.
-        with contextlib.suppress(queue.Full):
-            self._queue.put_nowait(None)
 
     def __enter__(self) -> Subscription:
         return self.open()
@@ -126,10 +120,10 @@ class Subscription:
             event = self._queue.get(timeout=timeout_s)
         except queue.Empty:
             raise TimeoutError(f"no event within {timeout_s:g} s") from None
-        if event is None:
-            # Put the end marker back, so that the next call finds it too.
-            self._queue.put(None)
-            raise self._error or StopIteration
+        except queue.ShutDown:
+            if self._error is not None:
+                raise self._error from self._error.__cause__
+            raise StopIteration from None
         self._cursor = event.cursor
         return event
 
@@ -163,23 +157,13 @@ class Subscription:
     def _run(self) -> None:
         unguard = fork_guard.guard(self._fds)
         try:
-            self._read_and_reconnect()
+            with contextlib.suppress(queue.ShutDown):
+                self._read_and_reconnect()
         except EverstepError as error:
             self._error = error
         finally:
             unguard()
-            self._deliver(None)
-
-    def _deliver(self, event: JobEvent | None) -> None:
-        """Wait for room in the queue, and put the event in.
-
-        After `close`, an event is dropped. The end marker None is always put in, so that a consumer
-        that waits in `next` wakes up.
-        """
-        while not self._closed.is_set() or event is None:
-            with contextlib.suppress(queue.Full):
-                self._queue.put(event, timeout=POLL_INTERVAL_S)
-                return
+            self._queue.shutdown()
 
     def _read_and_reconnect(self) -> None:
         """Deliver the events of one connection after the other, until the subscription ends."""
@@ -196,7 +180,7 @@ class Subscription:
                     last_reason = ""
                     cursor = event.cursor
                     if self._kinds is None or event.kind in self._kinds:
-                        self._deliver(event)
+                        self._queue.put(event)
                 if not self._follow:
                     return
                 reason = "the lighthouse ended the stream"

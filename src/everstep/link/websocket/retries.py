@@ -27,7 +27,6 @@ class FirstLinkWait:
     """The two deadlines of the wait for the first link: one to warn, and one to time out."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
         self.timeout_at = time.monotonic() + timeout_s
         # The deadline that comes next. Tries and pauses are cut short at it.
         self.next_deadline = min(self.timeout_at, time.monotonic() + WARN_AFTER_S)

@@ -61,7 +61,6 @@ class ScriptEdits:
     """
 
     def __init__(self, objects: Objects, optional: Collection[str], job: str) -> None:
-        self._objects = objects
         hashes = sorted(set(map(_hash_of, _key_paths(objects))))
         # The next checkpoint stores this.
         self.setup = ScriptSetup(

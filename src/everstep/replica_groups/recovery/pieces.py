@@ -292,10 +292,6 @@ class Pieces(Arrival):
 
     # ---- questions about the chunks, once the manifest has come
 
-    @property
-    def has_begun(self) -> bool:
-        return self._manifest is not None
-
     def name_of(self, index: int) -> ChunkName:
         return chunk_name(self.chunks, self._tensor_nodes, index)
 

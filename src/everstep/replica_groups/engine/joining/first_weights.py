@@ -24,7 +24,6 @@ import threading
 import time
 from collections.abc import Callable
 
-import msgspec
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
@@ -97,7 +96,7 @@ class FirstWeights:
     def start(self, join: Callable[[], None]) -> None:
         """Ask whether the job runs, and watch the passes. `join` is for one without a donor."""
         self._join = join
-        self._first_answer = self._wait_for_answer()
+        self._first_answer = self.wait_for_answer()
         self.watch(are_trained=self._first_answer.exists or self._first_answer.has_unmarked_loop)
 
     def watch(self, *, are_trained: bool) -> None:
@@ -145,27 +144,17 @@ class FirstWeights:
 
     def is_job_running(self) -> bool:
         """Return whether other groups hold the job's state. All ranks call this together, once."""
-        donor = self._wait_for_answer()
+        donor = self.wait_for_answer()
         # A donor `exists` if some member can serve its state while it trains. With `has_holders`,
         # members have the state, but send it only when this group joins.
         return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
 
-    def ask_for_job(self, *, of_all_ranks: bool) -> Donor:
-        """Return what the lighthouse says of the job. `of_all_ranks` gives rank 0's answer."""
-        answer = self._wait_for_answer()
-        if not of_all_ranks:
-            return answer
-        agreed = self._of_all_ranks(msgspec.msgpack.encode(answer), "progress")[0]
-        return msgspec.msgpack.decode(agreed, type=Donor)
-
     def _is_true_on_any_rank(self, condition: bool, name: str) -> bool:
-        return bytes([True]) in self._of_all_ranks(bytes([condition]), name)
-
-    def _of_all_ranks(self, value: bytes, name: str) -> list[bytes]:
-        answers = RankExchange(self._runtime).exchange(name, value, awaited="to join the job")
+        ranks = RankExchange(self._runtime)
+        answers = ranks.exchange(name, bytes([condition]), awaited="to join the job")
         # That leaves this rank marked as COMPUTING, but it has not joined yet.
         self._runtime.timekeeper.mark(Activity.STARTING)
-        return answers
+        return bytes([True]) in answers
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
@@ -190,7 +179,7 @@ class FirstWeights:
         answer = self._first_answer
         if may_be_rollout and not answer.exists and self._runtime.has_lighthouse:
             # The job may have begun, or got enough members, while this script was setting up.
-            answer = self._wait_for_answer()
+            answer = self.wait_for_answer()
         is_job_elsewhere = answer.exists or answer.has_unmarked_loop
         may_read = self._state.checkpoints.can_read_early and not is_job_elsewhere
         if not (may_be_rollout or answer.exists or may_read):
@@ -277,7 +266,7 @@ class FirstWeights:
 
     def _wait_for_donor(self) -> Donor:
         """Ask the lighthouse until a donor is free, or there is none."""
-        donor = self._wait_for_answer()
+        donor = self.wait_for_answer()
         if donor.are_all_busy:
             self._runtime.log.info("waiting for the weights: all donors are busy with other groups")
         while donor.are_all_busy:
@@ -285,7 +274,7 @@ class FirstWeights:
             donor = self._ask_for_donor(current=donor)
         return donor
 
-    def _wait_for_answer(self) -> Donor:
+    def wait_for_answer(self) -> Donor:
         """Ask the lighthouse until it answers, since silence does not mean that no job runs."""
         for request in range(REQUESTS_MAX):
             if (donor := self._request(reads_from="")) is not None:

@@ -237,10 +237,10 @@ class GroupServer:
         self._is_closing = False
         self._thread = _ChannelThread()
 
-    def listen(self, host: str, port: int = 0) -> str:
+    def listen(self, host: str) -> str:
         """Start to listen, and return `host:port`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, port), family=family, backlog=self._size)
+        listener = socket.create_server((host, 0), family=family, backlog=self._size)
         # The gate accepts connections, and lets in only awaited followers that know the key.
         gate = Gate(
             listener, PeerCredentials(secret=self._key, purpose=PURPOSE), self._is_awaited_follower

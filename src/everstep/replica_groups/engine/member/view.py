@@ -9,7 +9,7 @@ import msgspec
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.messages import Donor, GroupNumber
+from everstep.core.messages import Donor
 from everstep.core.types import FailureRound, Lineage, MemberId, Quorum
 
 
@@ -32,7 +32,6 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     donor: Donor
     donors_named: int
     is_departing: bool
-    group_number: GroupNumber | None
     has_left: bool
     others_stay: bool
     preempted: MemberId | None
@@ -70,7 +69,6 @@ def view_of(machine: Replica | Follower) -> MemberView:
         donor=machine.joining.donor,
         donors_named=machine.joining.donors_named,
         is_departing=machine.is_departing,
-        group_number=machine.group_number,
         has_left=machine.departure.has_left,
         others_stay=machine.departure.others_stay,
         preempted=machine.departure.preempted,
