@@ -39,6 +39,7 @@ from tests.memory.loader_kinds import (
     torchdata,
 )
 from tests.memory.scripts import PlainLoops, end_attempt, wait_for_save
+from tests.support.loader_server import prepare_loader_server
 from tests.support.proc import kill_own_group
 
 EPOCHS = 3
@@ -438,6 +439,7 @@ def attempt(recipe, make_loops, kill_at=None):
     if not (child := os.fork()):
         try:
             os.setpgrp()
+            prepare_loader_server()
             run = Run(make_loops, kill_at)
             recipe(run)
             weights = [it.double().sum().item() for it in run.model.parameters()]

@@ -28,13 +28,20 @@ import threading
 import time
 import types
 import warnings
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
 import everstep
 
-PRELOADED = ("torch._dynamo", "numpy.random", "everstep.cli", "everstep.launcher.run")
+PRELOADED = (
+    *("torch._dynamo", "numpy.random", "everstep.cli", "everstep.launcher.run"),
+    # Nearly every job imports these when it first needs them.
+    *("encodings.idna", "torch.utils.serialization", "uvloop", "fsspec.implementations.local"),
+    "everstep.replica_groups.engine.joining.catching_up",
+    "everstep.replica_groups.engine.loop.guessed_loop.guesser",
+)
 # These modules start workers when they are run with -m.
 LAUNCHERS = (
     "everstep",
@@ -52,6 +59,10 @@ READ_LATE = ("PYTHONPATH", "TORCH_NCCL_", "TORCH_FR_", "TORCH_DISABLE_SHARE_", *
 HASH_SEED = ("PYTHONHASHSEED", "0")
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_CORE, resource.RLIMIT_AS)
 SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGQUIT)
+MADV_COLLAPSE = 25
+
+# Whether this process, or an ancestor that it was forked from, has come from the server.
+is_forked = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -108,12 +119,37 @@ def preload() -> None:
     # No forked process then searches these objects, which would copy their pages.
     gc.freeze()
     gc.enable()
+    _keep_torchs_operators_at_exit()
+    _use_huge_pages()
+
+
+def _keep_torchs_operators_at_exit() -> None:
+    """Spare each process the 50 ms in which torch's exit handlers unregister its operators."""
+    for finalizer, entry in list(weakref.finalize._registry.items()):
+        if entry.func.__module__ == "torch.library":
+            finalizer.atexit = False
+
+
+def _use_huge_pages() -> None:
+    """Make a fork and an exit four times as fast, since both take time for each page.
+
+    A kernel that cannot do this returns an error, and the pages stay as they are.
+    """
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+    for line in Path("/proc/self/maps").read_text().splitlines():
+        addresses, permissions, _, _, inode, *name = line.split()
+        if permissions == "rw-p" and inode == "0" and name != ["[stack]"]:
+            start, end = (int(it, 16) for it in addresses.split("-"))
+            madvise(start, end - start, MADV_COLLAPSE)
 
 
 def run(
     request: Request, descriptors: Sequence[int], before_launcher: Callable[[], None]
 ) -> NoReturn:
     """Run the request's command, and exit with its code."""
+    global is_forked
+    is_forked = True
     _renumber(descriptors, request.descriptor_numbers)
     arguments = request.command[1:]
     is_unbuffered = bool(request.environment.get("PYTHONUNBUFFERED"))

@@ -23,6 +23,7 @@ from tests.memory.skipping.samples import (
     read_options,
     write_result,
 )
+from tests.support.loader_server import prepare_loader_server
 
 
 class Stream(IterableDataset):
@@ -93,6 +94,8 @@ if __name__ == "__main__":
     options = read_options(
         loop="epochs", source="map", accumulation=1, workers=0, steps=20, guard=None, dropout=0.1
     )
+    if options.workers:
+        prepare_loader_server()
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(make_model(options.dropout))
     torch.manual_seed(100 + RANK)
