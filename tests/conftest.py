@@ -76,6 +76,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Keeps the million objects of torch and of the collected tests out of the collector's work.
+
+    Each es.Optimizer looks through all other objects for its schedulers. This is repeated for each
+    test, since torch imports much of itself only when it is used.
+    """
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """A test that hangs fails, says where, and the others continue.
@@ -122,6 +133,9 @@ def leak_watch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LeakWatch]:
     use_temp_dir(temp_dir)
     watch = LeakWatch(temp_dir)
     yield watch
+    # A socket in a reference cycle is closed late, but it is closed.
+    gc.unfreeze()
+    gc.collect()
     leaks = watch.leaks()
     if leaks:
         pytest.fail("left behind by the tests:\n  " + "\n  ".join(leaks), pytrace=False)
@@ -132,17 +146,6 @@ def _note_leaks(request: pytest.FixtureRequest, leak_watch: LeakWatch) -> Iterat
     """Autouse and first, hence torn down after the other fixtures of the module."""
     yield
     leak_watch.note(request.node.nodeid)
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _freeze_imported_objects() -> None:
-    """Keeps the million objects of torch and of the collected tests out of the collector's work.
-
-    Each es.Optimizer looks through all other objects for its schedulers. This is repeated for each
-    module, since torch imports much of itself only when it is used.
-    """
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

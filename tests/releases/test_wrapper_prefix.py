@@ -1,6 +1,7 @@
 """An unchanged script loads its checkpoints, whether or not its release put `module.` in the keys."""
 
 import copy
+import functools
 import io
 import shutil
 from pathlib import Path
@@ -29,18 +30,28 @@ def wrapped(net: nn.Module) -> es.DistributedDataParallel:
     return es.DistributedDataParallel(es.Manager(), net)
 
 
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """Return a function that gives the result of a script that was never stopped."""
+
+    @functools.cache
+    def run(name):
+        return SCRIPTS[name].run(tmp_path_factory.mktemp(name) / "undisturbed", ENDS_AT)
+
+    return run
+
+
 @pytest.mark.parametrize("name", SCRIPTS)
 @pytest.mark.parametrize(
     "archive", sorted(recorded.HERE.glob("unwrapped/*.zip")), ids=lambda file: file.stem
 )
 def test_a_script_that_unwraps_its_model_resumes_as_if_it_had_never_stopped(
-    archive: Path, name: str, tmp_path: Path
+    archive: Path, name: str, undisturbed, tmp_path: Path
 ) -> None:
     shutil.unpack_archive(archive, tmp_path)
     assert (tmp_path / name).is_dir()
     resumed = SCRIPTS[name].run(tmp_path / name, ENDS_AT)
-    undisturbed = SCRIPTS[name].run(tmp_path / "undisturbed", ENDS_AT)
-    torch.testing.assert_close(resumed, undisturbed, atol=1e-4, rtol=0)
+    torch.testing.assert_close(resumed, undisturbed(name), atol=1e-4, rtol=0)
 
 
 def test_copies_and_pickles_load_both_kinds_of_keys() -> None:

@@ -6,7 +6,6 @@ the name of the module that made it.
 """
 
 import contextlib
-import gc
 import os
 import tempfile
 import threading
@@ -43,8 +42,6 @@ class LeakWatch:
 
     def leaks(self, timeout_s: float = END_TIMEOUT_S) -> list[str]:
         """What is still there after `timeout_s`, one line each."""
-        gc.unfreeze()
-        gc.collect()  # a socket in a reference cycle is closed late, but it is closed
         try:
             wait_until(lambda: not self._new(), timeout_s)
         except AssertionError:

@@ -1,8 +1,6 @@
 """The probe wraps Everstep's insides, so it has to follow their changes."""
 
 import json
-import subprocess
-import sys
 
 SCRIPT = """
 import sys
@@ -26,9 +24,11 @@ with es.Manager() as manager:
 """
 
 
-def test_it_records_each_step_once(tmp_path):
+def test_it_records_each_step_once(spawn, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (tmp_path / "steps").mkdir()
-    subprocess.run([sys.executable, "-c", SCRIPT, tmp_path], cwd=tmp_path, check=True, timeout=120)
+    job = spawn(["-c", SCRIPT, str(tmp_path)])
+    assert job.wait() == 0, job.output()
     (file,) = (tmp_path / "steps").iterdir()
     records = map(json.loads, file.read_text().splitlines())
     assert [it.get("number") for it in records] == [1, 2, 3]

@@ -182,7 +182,7 @@ def test_a_group_that_joins_a_job_of_one_keeps_its_own_seed():
         with es.Manager(lighthouse=lighthouse.address, replica_group_id=group) as manager:
             return script(manager, group)
 
-    settings = es.LighthouseSettings(port=0)
+    settings = es.LighthouseSettings(port=0, join_timeout_s=0.1)
     with es.Lighthouse.in_thread(settings) as lighthouse, ThreadPoolExecutor(2) as threads:
         assert list(threads.map(run, range(2))) == [0, 1]
 
