@@ -82,7 +82,7 @@ release-check: $(STAMP) ## all that a release must pass, in parts; stop it at an
 # Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.
 test-oldest: $(STAMP) ## the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
 	scripts/venv-oldest.sh $(PY) $(OLDEST)
-	$(OLDEST)/bin/python $(PYTEST) $(OLDEST_TESTS)
+	$(OLDEST)/bin/python $(PYTEST) --release $(OLDEST_TESTS)
 
 # src/everstep/integrations/versions.py names these minimums. All else comes from $(TRAINERS),
 # except rich and torchao: Lightning 2.5.1's progress bar and peft 0.17 fail with newer ones.

@@ -40,6 +40,8 @@ RECORDS = ROOT / "build" / "release-check"
 SAVED_RECORDS = ROOT / ".ci" / "release-check"
 PARALLEL = ("-n", "auto", "--dist", "worksteal")
 PYTEST = ("pytest", *PARALLEL)
+# These are the tests of `make test`, and the soak tests that no release may do without.
+RELEASE_TESTS = (*PYTEST, "--release")
 SOAK = (*PYTEST, "-m", "soak", "--hypothesis-profile=soak", "-o", "faulthandler_timeout=0")
 SOAK_ONE_IN = 12
 # After Ctrl-C the tests have this long to stop their jobs and print their failures.
@@ -98,16 +100,16 @@ def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[
     on_oldest = (
         "COMPAT_PYTHONS=3.15",
         f"COMPAT_TORCH={emulated_torches[-1]}",
-        "COMPAT_TESTS=" + " ".join([*PARALLEL, "--cold", *_ignoring(WITHOUT_TORCH)]),
+        "COMPAT_TESTS=" + " ".join([*PARALLEL, "--release", "--cold", *_ignoring(WITHOUT_TORCH)]),
     )
     return [
         Part("lint", _make("lint")),
-        # Three passes of `make test` meet both join modes, users' defaults, and two releases each of
+        # Three passes of these tests meet both join modes, users' defaults, and two releases each of
         # Python and torch. The third starts new interpreters, for the bugs that forked ones would hide.
-        Part("join-wait", _python(*PYTEST), {"EVERSTEP_JOIN": "wait"}),
+        Part("join-wait", _python(*RELEASE_TESTS), {"EVERSTEP_JOIN": "wait"}),
         Part(
             "join-catch-up",
-            _python(*PYTEST, *_ignoring(WITHOUT_GROUPS)),
+            _python(*RELEASE_TESTS, *_ignoring(WITHOUT_GROUPS)),
             {"EVERSTEP_JOIN": "run_along"},
         ),
         Part("oldest-torch", _make("compat", *on_oldest)),

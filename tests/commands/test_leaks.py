@@ -157,7 +157,9 @@ def test_the_log_hides_a_signature_in_any_field_and_keeps_the_dashboards_key():
     assert "#key=k3y" in line
 
 
-@pytest.mark.parametrize("is_under_agent", [False, True])
+@pytest.mark.parametrize(
+    "is_under_agent", [pytest.param(False, marks=pytest.mark.soak(release=True)), True]
+)
 def test_a_worker_may_start_before_a_plain_lighthouse(spawn, tmp_path, is_under_agent):
     program = script(tmp_path, FAILS)
     with reserved_port() as port:

@@ -119,6 +119,7 @@ def torchrun(spawn: Spawner, address: str, group: int, example: str, *arguments:
     return spawn([*command.split(), str(ROOT / "examples" / example), *arguments], env=env)
 
 
+@pytest.mark.soak(release=True)
 def test_the_example_of_a_failure_runs_with_torchfts_commands(spawn: Spawner) -> None:
     # Both groups must make the first step, however far apart they start on a busy machine.
     address = start_lighthouse(spawn, FLAGS.replace("10000", "120000"))

@@ -28,7 +28,7 @@ GROUPS = "--replica-groups=auto"
     ("options", "how", "code"),
     [
         (f"{GROUPS} --max-restarts=0", "early", 90),
-        (GROUPS, "early", 90),
+        pytest.param(GROUPS, "early", 90, marks=pytest.mark.soak(release=True)),
         (f"{GROUPS} --max-restarts=0", "outage", 1),
         pytest.param(f"{GROUPS} --max-restarts=0", "late", 90, marks=pytest.mark.soak),
         pytest.param(f"{GROUPS} --max-restarts=1", "early", 90, marks=pytest.mark.soak),

@@ -26,6 +26,7 @@ import torch
 from torch.utils.data import DataLoader
 import everstep as es
 from tests.support.kit.loop import wrap
+from tests.support.loader_server import prepare_loader_server
 from tests.replica_groups.checkpoints.faulty import FAULTS
 
 folder, options = pathlib.Path(sys.argv[1]), dict(word.split("=") for word in sys.argv[2:])
@@ -45,6 +46,8 @@ def load_slowly(state):
     pause_while("slow join")
 
 if __name__ == "__main__":
+    if "workers" in options:
+        prepare_loader_server()
     FAULTS.before = slow_disk
     data = torch.randn(100_000, 4)
     net = torch.nn.Linear(4, 4)

@@ -37,7 +37,9 @@ DDP = """
 """
 
 
-@pytest.mark.parametrize("mask", ["0.0", "-torch.inf"])
+@pytest.mark.parametrize(
+    "mask", ["0.0", pytest.param("-torch.inf", marks=pytest.mark.soak(release=True))]
+)
 def test_a_job_goes_back_after_each_fault_that_does_not_recur(job, mask):
     # After the kill, one fault comes before the next save, and one in the last step.
     source = f"""

@@ -27,6 +27,7 @@ from tests.support.waiting import wait_until
 TWO_RANKS = "--nproc-per-node 2"
 
 
+@pytest.mark.soak(release=True)
 def test_a_limit_for_each_job_is_named_once_a_job_makes_no_progress(job, url):
     source = f"""
     tiny, used = Tiny(directory={url!r}), 0

@@ -51,6 +51,7 @@ def use_key(url, tmp_path, monkeypatch):
     return use
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_writes_with_renewed_keys_once_the_first_have_expired(job, url, server, use_key):
     use_key("agents-first")
     run = job(script("if step == 2: t.halt()", stop=6, directory=url, keep_every=2))
@@ -189,6 +190,7 @@ def test_a_write_survives_a_stop_that_signals_every_process(job, url, server):
     assert folders(url) == ["step-2", "step-4", "step-5"]
 
 
+@pytest.mark.soak(release=True)
 def test_an_agent_that_is_killed_in_mid_write_leaves_no_process_and_no_damage(
     job, url, server, everstep
 ):

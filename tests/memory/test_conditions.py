@@ -85,7 +85,8 @@ EVENTS = [
 
 def cases():
     for event in EVENTS:
-        marks = () if event.kind in ("diverged", "writes-fail") else pytest.mark.soak
+        soak = pytest.mark.soak(release=event.kind == "writes-fail")
+        marks = () if event.kind == "diverged" else soak
         yield pytest.param(event, id=event.kind, marks=marks)
 
 

@@ -24,7 +24,11 @@ def contents(directory):
 
 @pytest.mark.parametrize(
     "how",
-    ["SIGUSR1", "stop", *(pytest.param(it, marks=SOAK) for it in ("SIGTERM", "SIGINT"))],
+    [
+        pytest.param("SIGUSR1", marks=pytest.mark.soak(release=True)),
+        "stop",
+        *(pytest.param(it, marks=SOAK) for it in ("SIGTERM", "SIGINT")),
+    ],
 )
 def test_a_stop_saves_at_the_next_step_and_no_step_runs_twice(job, lighthouse, how):
     source = script(HALT, every_steps=1000)
@@ -140,6 +144,7 @@ def test_another_launcher_is_refused_at_the_start(tmp_path):
         es.MemoryCheckpointer({"progress": {}}, directory=tmp_path).restore()
 
 
+@pytest.mark.soak(release=True)
 def test_a_running_job_keeps_others_out_and_a_dead_one_leaves_its_previous_checkpoint(
     job, tmp_path
 ):
@@ -184,6 +189,7 @@ def test_a_full_storage_is_reported_and_tried_again_while_the_training_continues
     assert "the same command resumes" in run.wait(92).log
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("recovers", [True, pytest.param(False, marks=SOAK)])
 def test_the_last_write_outlasts_an_outage_or_else_the_job_has_not_finished(
     job, tmp_path, recovers
@@ -233,8 +239,10 @@ def test_a_repeated_crash_sets_checkpoints_aside_only_if_the_script_resumes_by_i
 def test_a_signal_to_every_process_lets_ranks_and_loaders_finish_the_step(job, name, start_method):
     source = f"""
         import multiprocessing
+        from tests.support.loader_server import prepare_loader_server
 
         if __name__ == "__main__":
+            prepare_loader_server()
             t = Tiny(directory="kept", every_steps=1000)
             options = dict(num_workers=1, multiprocessing_context={start_method!r})
             batches = t.memory.iter(torch.utils.data.DataLoader(range(12), **options))

@@ -48,7 +48,11 @@ def summary_with_checkpoint(run, lighthouse):
 
 
 @pytest.mark.parametrize(
-    ("directory", "answer"), [("kept", "saves a checkpoint to"), (None, "checkpoint is discarded")]
+    ("directory", "answer"),
+    [
+        ("kept", "saves a checkpoint to"),
+        pytest.param(None, "checkpoint is discarded", marks=pytest.mark.soak(release=True)),
+    ],
 )
 def test_a_stop_says_what_this_job_does(job, lighthouse, directory, answer):
     source = f"""

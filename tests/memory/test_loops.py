@@ -9,6 +9,10 @@ from tests.memory import recipes
 from tests.support.kit.agents import start_agent, stderr_of
 
 DEADLINE_S = 240.0
+ONE_OF_EACH_KIND = (
+    *("no_workers", "persistent", "stream", "stateful", "two_iterators"),
+    *("accumulates_across_epochs", "validates_in_our_loops", "logs_through_a_generator"),
+)
 
 
 def results_of(spawn, folder, kills, *names):
@@ -36,10 +40,15 @@ def results_of(spawn, folder, kills, *names):
     return {result["name"]: result for result in results}
 
 
-# One job for all recipes would come close to its deadline.
-@pytest.mark.parametrize(
-    "names", [*itertools.batched(recipes.RECIPES, 8, strict=False)], ids=lambda it: it[0]
-)
+def groups_of_recipes():
+    """One job for all recipes would come close to its deadline."""
+    yield ONE_OF_EACH_KIND
+    others = [name for name in recipes.RECIPES if name not in ONE_OF_EACH_KIND]
+    for names in itertools.batched(others, 8, strict=False):
+        yield pytest.param(names, marks=pytest.mark.soak(release=True))
+
+
+@pytest.mark.parametrize("names", list(groups_of_recipes()), ids=lambda it: it[0])
 def test_two_kills_change_no_batch_no_random_number_and_no_weight(spawn, tmp_path, names):
     for name, result in results_of(spawn, tmp_path, [5, 13], *names).items():
         batches = len(result["bodies"])

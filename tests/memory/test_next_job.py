@@ -172,7 +172,7 @@ def sized(loop, size, before="pass", **options):
     ("loop", "before"),
     [
         ("steps", "pass"),
-        ("epochs", "t.memory.restore()"),
+        pytest.param("epochs", "t.memory.restore()", marks=pytest.mark.soak(release=True)),
         pytest.param("enumerate", "pass", marks=SOAK),
     ],
 )

@@ -65,8 +65,9 @@ def test_objects_that_list_each_other_are_restored_in_place():
     assert list(map(id, own[0].rivals)) == list(map(id, own[:0:-1]))
 
 
-def test_an_object_is_restored_without_the_one_that_has_its_shared_values():
-    players = league(range(400))
+@pytest.mark.parametrize("count", [20, pytest.param(400, marks=pytest.mark.soak(release=True))])
+def test_an_object_is_restored_without_the_one_that_has_its_shared_values(count):
+    players = league(range(count))
     files = saved({"players": players, "best": {"player": players[7]}})
     best = {}
 
@@ -75,7 +76,11 @@ def test_an_object_is_restored_without_the_one_that_has_its_shared_values():
 
     assert list(read) == ["best"]
     for player in (best["player"], read["best"]["player"]):
-        assert [player.rating, *(it.rating for it in player.rivals[-2:])] == [7, 398, 399]
+        assert [player.rating, *(it.rating for it in player.rivals[-2:])] == [
+            7,
+            count - 2,
+            count - 1,
+        ]
         assert player.rivals[0].rivals[6] is player
 
 

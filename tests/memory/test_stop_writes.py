@@ -3,6 +3,8 @@
 import re
 import signal
 
+import pytest
+
 from everstep.storage.directory import find_checkpoint
 from tests.memory.jobs import spans
 from tests.memory.stored_jobs import script
@@ -39,6 +41,7 @@ def test_a_stop_is_stored_before_its_replication_which_the_leaving_node_complete
     assert sorted(step for each in runs for step in each.steps) == spans((1, 8))
 
 
+@pytest.mark.soak(release=True)
 def test_a_replica_that_arrives_during_the_write_makes_up_for_the_lost_node_of_rank_0(tmp_path):
     checkpoint = at(5, ranks=2)
     survivor = node_write(tmp_path, checkpoint, [1])

@@ -156,6 +156,7 @@ def test_after_a_divergence_only_a_job_that_just_lowers_the_rate_continues(job, 
     assert trial.steps == [5, 6]
 
 
+@pytest.mark.soak(release=True)
 def test_a_finished_training_stays_and_so_do_the_newest_two_starts_of_edited_jobs(job, tmp_path):
     job(SEEDED, *["--seed", "1", "--steps", "3"]).wait()
     for rate, limit in [(1, 4), (2, 6), (3, 8), (3, 10), (4, 12)]:

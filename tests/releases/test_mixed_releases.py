@@ -124,6 +124,7 @@ def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthou
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -193,6 +194,7 @@ def test_todays_lighthouse_samples_a_job_of_the_last_release_and_excludes_its_no
     assert "undecodable" not in first.output() + spare.output()
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("release", "options"),
     [
@@ -271,7 +273,12 @@ def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, worke
     ("lighthouse", "agent", "said"),
     [
         (LAST, "today", f"runs Everstep {LAST}, and this process runs {TODAY}"),
-        (BEFORE_LAST, "today", f"runs Everstep 0.9 or older, and this process runs {TODAY}"),
+        pytest.param(
+            BEFORE_LAST,
+            "today",
+            f"runs Everstep 0.9 or older, and this process runs {TODAY}",
+            marks=pytest.mark.soak(release=True),
+        ),
         ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.9 or older"),
     ],
 )

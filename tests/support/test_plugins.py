@@ -1,5 +1,7 @@
 """Timed tests run alone, and samples of the tests are reproducible and miss none."""
 
+import re
+
 import pytest
 
 from tests.support.kit.agents import ROOT
@@ -15,6 +17,16 @@ def test_it(n):
     running = os.listdir("running")
     own.unlink()
     assert len(running) == 1 or not {"6", "7"} & set(running)
+"""
+SOAKING = """
+import pytest
+
+@pytest.mark.parametrize("n", [0, pytest.param(1, marks=pytest.mark.soak)])
+def test_always(n): pass
+
+@pytest.mark.soak(release=True)
+@pytest.mark.parametrize("n", [0, pytest.param(1, marks=pytest.mark.soak)])
+def test_long(n): pass
 """
 
 
@@ -41,3 +53,12 @@ def test_consecutive_seeds_together_choose_each_test_once(run_pytest):
     options = ("-p", "tests.support.sampling", "--collect-only", "--one-in=2")
     output = run_pytest(*options, "--seed=7") + run_pytest(*options, "--seed=8")
     assert [output.count(f"test_it[{n}]") for n in range(8)] == [1] * 8
+
+
+def test_a_release_adds_only_the_soak_tests_that_ask_for_it(run_pytest, tmp_path):
+    (tmp_path / "test_it.py").write_text(SOAKING)
+    options = ("-p", "tests.support.sampling", "--collect-only", "-m", "not soak", "--release")
+    assert re.findall(r"^test_it.py::(.*)", run_pytest(*options), re.MULTILINE) == [
+        "test_always[0]",
+        "test_long[0]",
+    ]

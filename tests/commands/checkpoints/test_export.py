@@ -84,6 +84,7 @@ def test_objects_and_steps_are_chosen_and_only_wrappers_lose_their_names(job, ev
     assert {"model.module.bias", "optimizer.state.1.exp_avg"} < read_safetensors(flat).keys()
 
 
+@pytest.mark.soak(release=True)
 def test_only_one_replica_of_the_model_is_read_and_what_is_read_is_verified(
     job, everstep, tmp_path
 ):
@@ -328,6 +329,7 @@ with es.Manager() as manager:
 """
 
 
+@pytest.mark.soak(release=True)
 def test_a_checkpointers_pipeline_stages_make_one_model(spawn, everstep, tmp_path):
     words = ["--replica-groups=1", "--nproc-per-node=2", script(tmp_path, STAGES)]
     agent = start_agent(spawn, tmp_path, *words, str(tmp_path / "saved"))

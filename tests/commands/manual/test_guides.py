@@ -8,8 +8,8 @@ from tests.commands.manual import guide
 from tests.commands.manual.reader import ROOT, Reader
 from tests.support.namespaces import why_not
 
-# `make test` runs these. The others are soak tests, or extra tests if they say so.
-ALWAYS = ("docs/getting-started/tutorial.md", "docs/guides/port.md")
+# `make test` runs the tutorial. The other pages are soak tests, or extra tests if they say so.
+TUTORIAL = "docs/getting-started/tutorial.md"
 # The page on troubleshooting lists symptoms, and has no procedure to follow.
 GUIDES = sorted(
     page.relative_to(ROOT).as_posix()
@@ -24,9 +24,10 @@ def pages_with_commands():
     for page in sorted(PAGES):
         name = page.relative_to(ROOT).as_posix()
         verbs = {step.verb for step in guide.steps_of(page)}
-        mark = pytest.mark.extra if "needs" in verbs else pytest.mark.soak
+        soak = pytest.mark.soak(release=name == "docs/guides/port.md")
+        mark = pytest.mark.extra if "needs" in verbs else soak
         if "run" in verbs:
-            yield pytest.param(page, id=name, marks=[] if name in ALWAYS else [mark])
+            yield pytest.param(page, id=name, marks=[] if name == TUTORIAL else [mark])
 
 
 @pytest.mark.parametrize("page", list(pages_with_commands()))

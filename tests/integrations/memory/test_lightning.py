@@ -142,6 +142,7 @@ def checkpoints_by_folder(jobs, name):
     return [sorted(it.name for it in folder.iterdir()) for folder in folders]
 
 
+@pytest.mark.soak(release=True)
 def test_a_folder_that_is_named_after_the_time_changes_no_best_checkpoint(jobs):
     jobs.assert_kills_change_nothing([7], dated_folder=True)
     assert checkpoints_by_folder(jobs, "job") == checkpoints_by_folder(jobs, "plain")
@@ -228,5 +229,6 @@ def test_the_status_has_the_loss_only_if_the_trainer_logs_anyway(jobs):
     assert jobs.final_summary(name="silent", trainer=trainer)["loss"] is None
 
 
+@pytest.mark.soak(release=True)
 def test_broken_weights_make_the_job_go_back_once(jobs):
     jobs.assert_broken_weights_end_the_attempt()

@@ -190,6 +190,7 @@ def stop_job(jobs, step, **plan):
     return log
 
 
+@pytest.mark.soak(release=True)
 def test_a_newly_named_older_checkpoint_is_resumed_once_and_the_latest_is_no_choice(jobs, trainer):
     named = PLANS[trainer]["own_resume"]
     stop_job(jobs, 8, args=named(4).get("args", {}))

@@ -28,7 +28,7 @@ def words_in_bash(line):
     ("arguments", "is_printed"),
     [
         ([*FILES[:100], "a\tb\nc", "`it's`  \\t", "\x1b[2J\u2028é\udcff1"], True),
-        (FILES, False),
+        pytest.param(FILES, False, marks=pytest.mark.soak(release=True)),
         pytest.param(FILES[:400], False, marks=pytest.mark.soak),
     ],
 )

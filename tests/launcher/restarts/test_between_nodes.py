@@ -77,6 +77,7 @@ signal.pause()
 """
 
 
+@pytest.mark.soak(release=True)
 def test_a_spare_has_imported_what_the_other_nodes_workers_have(spawn, tmp_path):
     # These libraries have the names of real ones, but load at once.
     packages = tmp_path / "site-packages"

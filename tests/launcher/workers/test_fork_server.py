@@ -120,6 +120,7 @@ def test_a_script_without_a_main_guard_is_told_to_add_one(job, source, options):
     assert guarded.said("trained") == ["once"] * 3
 
 
+@pytest.mark.soak(release=True)
 def test_a_ddp_script_without_a_main_guard_is_refused_before_its_second_process_group(job):
     refused = job(DDP, "--max-restarts 0 --nproc-per-node 2").wait(1)
 

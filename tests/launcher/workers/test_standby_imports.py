@@ -122,8 +122,10 @@ if __name__ == "__main__":
     [
         ("pass", True),
         ("os.environ['HF_HOME'] = 'read on import'", False),
-        ("os.environ['OMP_NUM_THREADS'] = '3'", False),
-        ("os.umask(0o071)", False),
+        pytest.param(
+            "os.environ['OMP_NUM_THREADS'] = '3'", False, marks=pytest.mark.soak(release=True)
+        ),
+        pytest.param("os.umask(0o071)", False, marks=pytest.mark.soak(release=True)),
         pytest.param("multiprocessing.set_start_method('spawn')", False, marks=pytest.mark.soak),
     ],
 )
@@ -198,6 +200,7 @@ def test_a_library_whose_import_depends_on_the_worker_is_left_to_it(node, script
         assert node.run(rank="1") == ("torch", f"{seen} None None")
 
 
+@pytest.mark.soak(release=True)
 def test_a_module_to_preload_is_left_to_the_worker_if_it_draws_from_torchs_generator(scripts):
     (scripts.folder / "draws.py").write_text("import torch; torch.rand(1)")
     launch = scripts.script("import sys; print('torch' in sys.modules, 'draws' in sys.modules)")

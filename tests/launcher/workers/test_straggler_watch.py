@@ -37,6 +37,7 @@ def nvidia_smi(tmp_path, monkeypatch):
     return install
 
 
+@pytest.mark.soak(release=True)
 def test_the_slow_node_is_named_and_the_printed_command_replaces_it_without_repeating_a_step(
     job, spawn
 ):

@@ -26,6 +26,7 @@ def source(
     return SCRIPT.format(per_rank=per_rank, resizable_on=resizable_on, body=body, passed=passed)
 
 
+@pytest.mark.soak(release=True)
 def test_the_last_line_suggests_a_whole_meter_but_not_a_dict_with_the_step(training):
     body = 'progress["loss_of_this_rank"] = progress.get("loss_of_this_rank", 0) + x.sum().item()'
     jobs = training(source(body=body)).run(2, "stop 5").run(1, code=90)

@@ -175,6 +175,7 @@ ACCELERATED = (
 )
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop",
     [

@@ -39,6 +39,7 @@ def test_the_training_ends_with_the_undisturbed_weights(training, options, sizes
     jobs.assert_undisturbed()
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "layouts",
     [
@@ -140,6 +141,7 @@ def test_an_average_that_differs_only_before_its_first_update_is_not_refused(spa
     assert agent.wait(DEADLINE_S) == 0, agent.output()
 
 
+@pytest.mark.soak(release=True)
 def test_a_resize_passes_over_a_damaged_checkpoint(training):
     jobs = training(kind="fsdp2").run(2, stop=2).run(2, stop=6)
     (part,) = jobs.folder.glob(f"stored/step-{max(jobs.steps())}-*/rank-1.*")

@@ -20,6 +20,7 @@ SOAK = pytest.mark.soak
 STORED = {"directory": "stored"}
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.forked
 def test_one_restart_is_enough_for_bad_batches_of_each_kind(training):
     # The checkpoint of step 8 is saved after batch 8 was read. Batch 29 comes after the last save.
@@ -77,6 +78,7 @@ def test_a_stateful_loader_is_read_past_a_sample_that_raises(training):
     job.run().assert_equals_run_without([13])
 
 
+@pytest.mark.soak(release=True)
 def test_failures_that_data_has_not_caused_skip_nothing(training):
     events = {6: "nan once", 18: "dies twice", 23: "outage"}
     job = training(events=events).run(restarts=5)
@@ -88,9 +90,10 @@ def test_failures_that_data_has_not_caused_skip_nothing(training):
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        (
+        pytest.param(
             {"events": {14: "diverges"}},
             "Diverged: step 14 makes the weights NaN or infinite with other",
+            marks=pytest.mark.soak(release=True),
         ),
         ({"events": {14: "bug"}}, "step 14 fails with other data too, so nothing is skipped"),
         pytest.param({"events": {14: "bug after the step"}}, "KeyError", marks=SOAK),

@@ -147,6 +147,7 @@ if end == "export" and manager.rank == 0:
 """
 
 
+@pytest.mark.soak(release=True)
 def test_a_script_without_a_block_exits_with_90_unless_it_has_a_further_loop(spawn, tmp_path):
     command = [
         "--replica-groups=auto",

@@ -133,6 +133,7 @@ def too_many_values():
     return [MIB] * (DESCRIPTION_BYTES_MAX // len(MIB))
 
 
+@pytest.mark.soak(release=True)
 def test_more_plain_values_than_64_mib_reach_all_groups_from_a_checkpoint(tmp_path):
     """Release 0.3.0 wrote such checkpoints, and could not read them."""
     train(tmp_path, {"replay": [MIB] * 65}, 1)

@@ -69,7 +69,7 @@ def test_members_sum_and_take_extremes(store: str) -> None:
             assert [o.value for o in outcomes(group, "allreduce", [1.0, 2.0], op)] == [expected] * 3
 
 
-@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("count", [3, pytest.param(5, marks=pytest.mark.soak(release=True))])
 @pytest.mark.timed
 def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_continue_at_once(
     store: str, count: int

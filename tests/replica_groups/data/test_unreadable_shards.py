@@ -72,6 +72,7 @@ def server(is_down):
         running.shutdown()
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("groups", "kind", "batches_per_step"),
     [(2, stream_of, None), soak(1, stream_of, None), soak(3, indexed, 6), soak(3, stream_of, 6)],
@@ -155,7 +156,7 @@ def truncated(index):
     ("groups", "kind", "batches_per_step", "lost"),
     [
         (2, stream_of, None, range(48, 60)),
-        (1, indexed, 3, range(48, 50)),
+        pytest.param(1, indexed, 3, range(48, 50), marks=pytest.mark.soak(release=True)),
         soak(3, stream_of, 7, range(48, 60)),
         soak(3, indexed, None, range(48, 50)),
     ],

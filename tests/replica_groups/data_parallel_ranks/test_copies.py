@@ -225,7 +225,9 @@ def averages_by_hand(manager, group):
     return net.state_dict()
 
 
-@pytest.mark.parametrize("script", [with_diloco, averages_by_hand])
+@pytest.mark.parametrize(
+    "script", [with_diloco, pytest.param(averages_by_hand, marks=pytest.mark.soak(release=True))]
+)
 def test_scripts_that_wrap_no_module_train_one_model_too(script):
     assert_same_weights(run_groups(2, script, on=TWO_RANKS))
 
@@ -308,7 +310,13 @@ def makes_a_backward_pass_on_rank_0_alone(manager, group):
     train(manager, model, optimizer, steps=3, after_step=after_step)
 
 
-@pytest.mark.parametrize("script", [reduces_on_rank_0_alone, makes_a_backward_pass_on_rank_0_alone])
+@pytest.mark.parametrize(
+    "script",
+    [
+        reduces_on_rank_0_alone,
+        pytest.param(makes_a_backward_pass_on_rank_0_alone, marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang(script):
     said = run_groups(0, script, on=FAILING)
     assert all("in the same way on all ranks" in each or "GroupFailed" in each for each in said)

@@ -56,7 +56,7 @@ def does_rejoined_group_train_on(older, lighthouse):
     ("script_end", "is_clean"),
     [
         pytest.param("", True, id="end"),
-        pytest.param("sys.exit(1)", False, id="exit 1"),
+        pytest.param("sys.exit(1)", False, id="exit 1", marks=pytest.mark.soak(release=True)),
         pytest.param("sys.exit(0)", True, id="exit 0", marks=pytest.mark.soak),
         pytest.param("raise ValueError", False, id="exception", marks=pytest.mark.soak),
         pytest.param(CATCHES_DRAIN, False, id="drain", marks=pytest.mark.soak),

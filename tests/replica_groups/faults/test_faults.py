@@ -20,6 +20,7 @@ def survivors_of(job: Job, *victims: int) -> list[Running]:
     return [running for group, running in job.running.items() if group not in victims]
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("apart_s", [pytest.param(0.0, marks=pytest.mark.soak), 0.001])
 def test_two_groups_killed_a_millisecond_apart(apart_s: float) -> None:
     with Job(5) as job:
@@ -40,7 +41,14 @@ def test_two_groups_killed_a_millisecond_apart(apart_s: float) -> None:
         assert_well(job, ["1", "3"])
 
 
-@pytest.mark.parametrize("second", ["rebuild", "rebuilt", "rereduce"])
+@pytest.mark.parametrize(
+    "second",
+    [
+        pytest.param("rebuild", marks=pytest.mark.soak(release=True)),
+        pytest.param("rebuilt", marks=pytest.mark.soak(release=True)),
+        "rereduce",
+    ],
+)
 def test_a_second_death_while_the_first_is_resolved(second: str) -> None:
     """Before the new group is built, when it has just been built, and in the repeated reduction."""
     with Job(4) as job:

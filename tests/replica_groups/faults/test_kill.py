@@ -16,6 +16,7 @@ def test_three_groups_lose_one_at_this_point_and_no_computed_step(point: str) ->
     lose_one(3, point)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "point",
     [

@@ -256,6 +256,7 @@ def test_the_only_holder_is_heard_late_after_a_rejoin_and_the_trained_weights_st
         assert_nothing_lost([holder])
 
 
+@pytest.mark.soak(release=True)
 def test_a_lighthouse_and_a_group_die_and_an_old_journal_is_put_back_and_no_trained_weight_is_lost(
     spawn: Spawner, tmp_path: Path
 ) -> None:

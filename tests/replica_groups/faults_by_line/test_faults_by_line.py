@@ -74,7 +74,13 @@ def one_of_each_kind_and_location(shuffled_trials):
     return list({(it.kind, it.location): it for it in shuffled_trials}.values())
 
 
-@pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.parametrize(
+    "script",
+    [
+        pytest.param(it, marks=() if it == "by_steps" else pytest.mark.soak(release=True))
+        for it in SCRIPTS
+    ],
+)
 def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
     first_run, trials = undisturbed(script, 1)
     assert not findings_of(trials[:SAMPLE], first_run, tmp_path)

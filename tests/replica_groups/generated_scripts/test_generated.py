@@ -61,7 +61,13 @@ def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_
         assert result == undisturbed, (habits, point, fault)
 
 
-@pytest.mark.parametrize("loop", [*LOOPS, "sampler in range"])
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param(it, marks=() if it == "sampler" else pytest.mark.soak(release=True))
+        for it in (*LOOPS, "sampler in range")
+    ],
+)
 def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_path):
     registers = loop in ("shards", "sampler in range")
     habits = Habits(loop, registers, validates="within", reduces_loss=True)
@@ -72,7 +78,9 @@ def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_
         assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
 
 
-@pytest.mark.parametrize("loop", ["steps", "exact"])
+@pytest.mark.parametrize(
+    "loop", ["steps", pytest.param("exact", marks=pytest.mark.soak(release=True))]
+)
 def test_a_stop_in_the_first_iteration_loses_no_count(loop, tmp_path):
     habits = Habits(loop, reduces_loss=True)
     undisturbed, _ = run_alone(habits, tmp_path / "undisturbed")

@@ -87,6 +87,7 @@ def test_a_writer_that_dies_loses_no_file_and_rejoins_with_the_best_model(tmp_pa
     check_saving(Saving(place="save"), tmp_path)
 
 
+@pytest.mark.soak(release=True)
 def test_a_checkpoint_gives_all_ranks_the_best_model_back(tmp_path):
     check_saving(Saving(is_resumed=True), tmp_path)
 

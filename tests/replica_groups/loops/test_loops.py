@@ -42,9 +42,24 @@ OUT_OF_STEP = (
 IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and rejoin here are threads
 # before its first reduction nobody knows that some follow a step
 LEARNED_AT = {"means_for_the_log": 5}
+# `make test` compares these with DDP. The other loops are their variants.
+COMPARED = (
+    *RESTARTED,
+    *IN_PROCESSES,
+    *("accumulation_with_no_sync", "unused_parameters", "tied_weights", "sparse_embeddings"),
+    *("parameters_of_three_dtypes", "a_gradient_penalty", "the_step_takes_a_closure"),
+    *("layers_added_later", "clip_with_the_features_of_all", "the_first_process_stops_all"),
+    "a_compiled_model_and_a_compiled_step",
+)
 
 
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param(it, marks=() if it in COMPARED else pytest.mark.soak(release=True))
+        for it in LOOPS
+    ],
+)
 def test_two_groups_learn_what_torchs_ddp_learns(loop: str) -> None:
     expected = under_ddp(loop)
     one, other = under_everstep(loop)

@@ -6,7 +6,7 @@ import torch
 from tests.replica_groups.loops.habits import LOOPS
 from tests.replica_groups.loops.rejoins import STEPS_ALONE, kill_and_rejoin
 
-SAMPLE = ("pruning", "a_gan", "each_process_validates_and_lowers_the_learning_rate_by_its_own_loss")
+FOR_RELEASE = ("a_gan", "each_process_validates_and_lowers_the_learning_rate_by_its_own_loss")
 # A group that rejoins begins an iteration of several steps while the other is within one.
 OUT_OF_STEP = (
     "the_last_batch_of_an_epoch_counts_in_the_next",
@@ -50,7 +50,12 @@ def check_rejoin(loop, dies_at, folder):
 
 @pytest.mark.parametrize(
     "loop",
-    [pytest.param(loop, marks=() if loop in SAMPLE else pytest.mark.soak) for loop in LOOPS],
+    [
+        pytest.param(
+            loop, marks=() if loop == "pruning" else pytest.mark.soak(release=loop in FOR_RELEASE)
+        )
+        for loop in LOOPS
+    ],
 )
 def test_a_killed_group_rejoins_with_the_same_weights_and_costs_no_step(loop, tmp_path):
     check_rejoin(loop, 7, tmp_path)

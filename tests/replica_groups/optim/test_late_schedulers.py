@@ -89,7 +89,16 @@ def after(look, make):
 # ---- made before the first vote
 
 
-@pytest.mark.parametrize("make", [warm_up, linear, one_cycle, sequence, chain])
+@pytest.mark.parametrize(
+    "make",
+    [
+        warm_up,
+        pytest.param(linear, marks=pytest.mark.soak(release=True)),
+        pytest.param(one_cycle, marks=pytest.mark.soak(release=True)),
+        sequence,
+        pytest.param(chain, marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_a_scheduler_that_is_made_after_a_look_at_the_step_resumes(make, tmp_path, caplog):
     assert_resumes(tmp_path, after(es.Manager.current_step, make), stops=(3, STOP))
     assert not said(caplog, "LR ", logging.WARNING)
@@ -240,7 +249,15 @@ def registered(training):
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-@pytest.mark.parametrize("make", [from_last_epoch, fast_forwarded, with_an_offset, registered])
+@pytest.mark.parametrize(
+    "make",
+    [
+        from_last_epoch,
+        pytest.param(fast_forwarded, marks=pytest.mark.soak(release=True)),
+        pytest.param(with_an_offset, marks=pytest.mark.soak(release=True)),
+        registered,
+    ],
+)
 def test_a_scheduler_that_the_script_brings_to_the_step_is_not_advanced_twice(
     make, tmp_path, caplog
 ):
@@ -385,7 +402,11 @@ class ByHand:
         self.used.append(settings(self.optimizer))
 
 
-@pytest.mark.parametrize("look", [id, es.Manager.start_step], ids=["early", "late"])
+@pytest.mark.parametrize(
+    "look",
+    [pytest.param(id, marks=pytest.mark.soak(release=True)), es.Manager.start_step],
+    ids=["early", "late"],
+)
 @pytest.mark.parametrize("kind", [WithDiLoCo, WithOuterOptimizer, ByHand])
 def test_the_scheduler_of_a_plain_optimizer_resumes(kind, look, tmp_path, caplog):
     assert_resumes(tmp_path, after(look, linear), kind=kind)

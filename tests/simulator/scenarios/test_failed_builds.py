@@ -65,7 +65,13 @@ def check_that_it_costs_few_rounds(world, broken):
 
 @pytest.mark.parametrize("allows_catch_up", [False, True])
 @pytest.mark.parametrize(
-    ("broken", "are_killed", "ranks"), [(1, True, 1), (2, True, 1), (1, False, 1), (1, True, 2)]
+    ("broken", "are_killed", "ranks"),
+    [
+        (1, True, 1),
+        pytest.param(2, True, 1, marks=pytest.mark.soak(release=True)),
+        (1, False, 1),
+        pytest.param(1, True, 2, marks=pytest.mark.soak(release=True)),
+    ],
 )
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_the_others_train_on_and_it_rejoins_when_it_is_fixed(

@@ -29,7 +29,13 @@ class TrustsResultsThatItIsSent(Process):
 
 
 @pytest.mark.parametrize(
-    ("ranks", "allows_catch_up"), [(1, False), (1, True), (2, False), (2, True)]
+    ("ranks", "allows_catch_up"),
+    [
+        (1, False),
+        pytest.param(1, True, marks=pytest.mark.soak(release=True)),
+        pytest.param(2, False, marks=pytest.mark.soak(release=True)),
+        (2, True),
+    ],
 )
 @pytest.mark.parametrize("seeds", [8, pytest.param(16, marks=pytest.mark.soak)])
 def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, allows_catch_up, seeds):

@@ -127,7 +127,13 @@ def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> No
 
 
 @pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak)])
-@pytest.mark.parametrize("journal", dict.fromkeys(JOURNALS))
+@pytest.mark.parametrize(
+    "journal",
+    [
+        pytest.param(it, marks=() if it == "old" else pytest.mark.soak(release=True))
+        for it in dict.fromkeys(JOURNALS)
+    ],
+)
 def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(
     journal: str, groups: int
 ) -> None:

@@ -39,7 +39,7 @@ def test_a_joiner_that_dies_as_it_lets_go_of_its_donors_costs_no_step(*, is_shar
         assert world.faults.is_spent, "the schedule never reached its points"
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.soak(release=True))])
 def test_mixed_faults_of_groups_and_ranks_end_well(ranks: int) -> None:
     for seed in range(5):
         outcome = World(seed, groups=2 + seed % 3, steps=6, ranks=ranks).run()

@@ -83,6 +83,7 @@ def test_two_groups_that_differ_continue_with_the_firsts_weights_where_the_scrip
         )
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_a_flipped_bit_on_one_rank_makes_its_whole_group_recover(rank: int) -> None:
     with Job(3, ranks=2) as job:

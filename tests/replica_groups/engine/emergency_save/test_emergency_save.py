@@ -108,7 +108,7 @@ def test_a_group_that_stalls_saves_its_step_and_deletes_and_claims_nothing(tmp_p
 
 
 def test_the_last_holder_saves_when_it_is_asked_to_leave_and_not_when_its_time_is_up(tmp_path):
-    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
+    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0, join_timeout_s=0.1)) as lighthouse:
         manager = es.Manager(lighthouse=lighthouse.address, replica_group_id=0, drain_grace_s=1000)
         manager.start()
         model, optimizer = wrap(manager, make_net())
@@ -139,7 +139,14 @@ def swap_in_an_average(net):
     net[0].weight.data = torch.zeros(8, 4)
 
 
-@pytest.mark.parametrize("change", [add_noise, add_noise_unseen_by_torch, swap_in_an_average])
+@pytest.mark.parametrize(
+    "change",
+    [
+        add_noise,
+        add_noise_unseen_by_torch,
+        pytest.param(swap_in_an_average, marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_weights_that_the_script_has_changed_within_a_step_are_never_saved(
     tmp_path, change, caplog
 ):
@@ -212,7 +219,9 @@ def whole(tensor):
     return (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).clone()
 
 
-@pytest.mark.parametrize("shards", [False, True])
+@pytest.mark.parametrize(
+    "shards", [False, pytest.param(True, marks=pytest.mark.soak(release=True))]
+)
 def test_a_group_of_two_ranks_saves_within_a_long_step_and_then_completes_that(tmp_path, shards):
     on = Processes(ranks=2, has_process_group=True)
     committed, _ = run_groups(1, accumulates_until_saved, tmp_path, shards, on=on)
@@ -305,7 +314,10 @@ def trains_until_the_data_fail(manager, group, folder, draw, fails=lambda group:
             return
 
 
-@pytest.mark.parametrize("draw", [by_sampler, by_shards, by_own_loader])
+@pytest.mark.parametrize(
+    "draw",
+    [by_sampler, pytest.param(by_shards, marks=pytest.mark.soak(release=True)), by_own_loader],
+)
 def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, draw):
     with pytest.raises(OSError, match="cannot be read"), es.Manager() as manager:
         trains_until_the_data_fail(manager, 0, tmp_path, draw)
@@ -319,7 +331,9 @@ def on_the_last_rank(group):
     return torch.distributed.get_rank() == torch.distributed.get_world_size() - 1
 
 
-@pytest.mark.parametrize(("groups", "ranks"), [(3, 1), (2, 2)])
+@pytest.mark.parametrize(
+    ("groups", "ranks"), [(3, 1), pytest.param(2, 2, marks=pytest.mark.soak(release=True))]
+)
 def test_if_the_data_fail_in_all_groups_at_once_one_of_them_saves(tmp_path, groups, ranks):
     on = Processes(ranks=ranks, has_process_group=True, may_fail=True)
     arguments = tmp_path, by_sampler, on_the_last_rank

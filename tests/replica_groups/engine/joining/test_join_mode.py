@@ -65,7 +65,13 @@ def as_for_0_2_0(run, before=does_nothing):
 
 
 @pytest.mark.parametrize(
-    "before", [does_nothing, prints_the_step, evaluates, probes_with_gradients]
+    "before",
+    [
+        does_nothing,
+        pytest.param(prints_the_step, marks=pytest.mark.soak(release=True)),
+        pytest.param(evaluates, marks=pytest.mark.soak(release=True)),
+        probes_with_gradients,
+    ],
 )
 def test_a_loop_over_steps_catches_up_whatever_comes_before_it(before, caplog):
     stayed, rejoined = with_a_rejoin(over_steps, before, join=None)

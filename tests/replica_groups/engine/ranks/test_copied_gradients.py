@@ -123,7 +123,14 @@ def shares_memory(manager, group, way):
     return len(blocks)
 
 
-@pytest.mark.parametrize("way", ["none", "zeros", "option"])
+@pytest.mark.parametrize(
+    "way",
+    [
+        "none",
+        pytest.param("zeros", marks=pytest.mark.soak(release=True)),
+        pytest.param("option", marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_the_gradients_of_a_bucket_are_views_of_one_buffer(way):
     assert run_groups(1, shares_memory, way, on=TWO_RANKS) == [1, 1]
 
@@ -195,7 +202,7 @@ def clamps_in_hooks(manager, group):
     return [weight.detach() for weight in net.weights if not weight.is_complex()]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.soak(release=True)), 2])
 def test_what_a_hook_makes_of_its_gradient_is_averaged(ranks):
     for weights in run_groups(1, clamps_in_hooks, on=Processes(ranks=ranks)):
         assert torch.cat(weights).add(0.6).abs().max() < 1e-6

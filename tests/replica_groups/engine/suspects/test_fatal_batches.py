@@ -51,6 +51,7 @@ def test_a_sample_that_cannot_be_read_ends_two_groups_and_costs_its_batch(kind):
     assert training.untrained == training.skipped == BAD_BATCH
 
 
+@pytest.mark.soak(release=True)
 def test_a_follower_that_raises_names_its_own_batch():
     results = run_groups(3, cannot_read, "sampler", 2, on=Processes(ranks=2, may_fail=True))
     assert [(it.untrained, it.skipped) for it in survivors_of(results)] == [

@@ -21,7 +21,8 @@ def has_two_bad_samples(manager, group, folder):
 
 
 @pytest.mark.parametrize(
-    ("limit", "ranks", "step", "named"), [(0, 1, 9, "76, 77"), (1, 2, 9, "148, 149")]
+    ("limit", "ranks", "step", "named"),
+    [(0, 1, 9, "76, 77"), pytest.param(1, 2, 9, "148, 149", marks=pytest.mark.soak(release=True))],
 )
 def test_beyond_its_limit_the_job_saves_and_names_the_batch(limit, ranks, step, named, tmp_path):
     on = Processes(ranks=ranks, may_fail=True)
