@@ -111,6 +111,6 @@ def dies_as_ordered(manager, group, folder, groups, device="cpu"):
 
 if __name__ == "__main__":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    with es.Manager(backend="nccl", join=sys.argv[3]) as manager:
+    with es.Manager(backend="nccl", join=sys.argv[3], ignore=["steps_with_all"]) as manager:
         group = int(os.environ["REPLICA_GROUP_ID"])
         dies_as_ordered(manager, group, Path(sys.argv[1]), int(sys.argv[2]), "cuda")
