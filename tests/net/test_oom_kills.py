@@ -3,10 +3,9 @@
 from everstep.net import memory_file
 
 
-def test_the_count_is_found_at_the_root_of_a_containers_cgroups(tmp_path, monkeypatch):
-    monkeypatch.setattr(memory_file, "_CGROUPS", tmp_path)
-    assert memory_file.oom_kills() == 0
+def test_the_count_is_found_at_the_root_of_a_containers_cgroups(tmp_path):
+    assert memory_file.oom_kills(tmp_path) == 0
     (tmp_path / "memory").mkdir()
     for name in ("memory.events", "memory/memory.oom_control"):
         (tmp_path / name).write_text("oom 1\noom_kill 3\n")
-    assert memory_file.oom_kills() == 3
+    assert memory_file.oom_kills(tmp_path) == 3

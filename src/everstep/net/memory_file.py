@@ -41,26 +41,27 @@ def allocated_bytes(descriptor: int) -> int:
 def free_memory_bytes() -> int:
     """Return how much this process may put into such files: on the machine, and in its cgroups."""
     free = _numbers_in(Path("/proc/meminfo"))["MemAvailable:"] << 10
-    for folder in _own_cgroups():
+    for folder in _own_cgroups(_CGROUPS):
         # "max" stands for no limit.
         with contextlib.suppress(OSError, KeyError, ValueError):
             free = min(free, _free_in_cgroup(folder))
     return free
 
 
-def oom_kills(*, or_on_machine: bool = False) -> int:
+def oom_kills(cgroups: Path = _CGROUPS, *, or_on_machine: bool = False) -> int:
     """Return how many processes the kernel has killed for lack of memory, or 0 if it hides that.
 
     The count is for this process's cgroup. Without one, `or_on_machine` gives the machine's.
     """
-    files = [it / name for it in _own_cgroups() for name in ("memory.events", "memory.oom_control")]
+    names = ("memory.events", "memory.oom_control")
+    files = [it / name for it in _own_cgroups(cgroups) for name in names]
     for file in (*files, Path("/proc/vmstat")) if or_on_machine else files:
         with contextlib.suppress(OSError, KeyError, ValueError):
             return _numbers_in(file)["oom_kill"]
     return 0
 
 
-def _own_cgroups() -> list[Path]:
+def _own_cgroups(cgroups: Path) -> list[Path]:
     """Return the folders from the innermost cgroup outward. A container sees only some of them."""
     folders = []
     with contextlib.suppress(OSError):
@@ -68,7 +69,7 @@ def _own_cgroups() -> list[Path]:
             _, controllers, name = line.split(":", 2)
             if not controllers or "memory" in controllers.split(","):
                 own = Path(name.lstrip("/"))
-                root = _CGROUPS / "memory" if controllers else _CGROUPS
+                root = cgroups / "memory" if controllers else cgroups
                 folders += [root / folder for folder in (own, *own.parents)]
     return folders
 
