@@ -53,7 +53,12 @@ def test_a_retry_with_the_trained_model_is_refused(spawn, tmp_path):
 
 @pytest.mark.parametrize(
     ("how", "updates"),
-    [("inside", 50), ("checkpoints", 50), ("untrained", 50), ("two stages", 100)],
+    [
+        ("inside", 50),
+        ("checkpoints", 50),
+        pytest.param("untrained", 50, marks=pytest.mark.soak(release=True)),
+        pytest.param("two stages", 100, marks=pytest.mark.soak(release=True)),
+    ],
 )
 def test_a_retry_whose_weights_fit_its_step_trains(spawn, tmp_path, how, updates):
     job = run(spawn, tmp_path, how)

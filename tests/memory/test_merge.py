@@ -18,6 +18,7 @@ from tests.memory.states import saved, views
 from tests.support.kit.agents import ROOT
 
 DEADLINE_S = 240.0
+ONE_OF_EACH_KIND = ["fsdp2_and_tp", "zero_redundancy", "fsdp1"]
 
 
 def merged(*objects_by_rank, **options):
@@ -37,7 +38,13 @@ def stage(*names):
 @pytest.mark.parametrize(
     ("ranks", "names"),
     [
-        pytest.param(4, [*sharded_states.TORCH], id="torch"),
+        pytest.param(4, ONE_OF_EACH_KIND, id="torch"),
+        pytest.param(
+            4,
+            [it for it in sharded_states.TORCH if it not in ONE_OF_EACH_KIND],
+            id="torch-variants",
+            marks=pytest.mark.soak(release=True),
+        ),
         pytest.param(2, [*sharded_states.DEEPSPEED], id="deepspeed", marks=pytest.mark.extra),
         pytest.param(2, ["torchao"], id="torchao", marks=pytest.mark.extra),
     ],

@@ -314,7 +314,7 @@ RESTORE = "t.progress['step'] if t.memory.restore() else t.load()"
     ("start", "own_step", "first_step"),
     [
         (RESTORE, 8, 9),
-        (RESTORE, 4, 5),
+        pytest.param(RESTORE, 4, 5, marks=pytest.mark.soak(release=True)),
         pytest.param("t.load()", 8, 9, marks=SOAK),
         pytest.param("t.load()", 2, 5, marks=SOAK),
         pytest.param("0", None, 5, marks=SOAK),

@@ -45,7 +45,13 @@ def train(manager, group, folder, flip_at=None, steps=18, is_sharded=False):
 
 
 @pytest.mark.parametrize(
-    ("flip_at", "resumes_at"), [(12, 10), (2, 0), (16, 15)], ids=["periodic", "first", "last"]
+    ("flip_at", "resumes_at"),
+    [
+        (12, 10),
+        pytest.param(2, 0, marks=pytest.mark.soak(release=True)),
+        pytest.param(16, 15, marks=pytest.mark.soak(release=True)),
+    ],
+    ids=["periodic", "first", "last"],
 )
 def test_two_groups_resume_before_the_checkpoint_that_a_flip_would_reach(
     tmp_path, flip_at, resumes_at

@@ -68,7 +68,16 @@ def samples_of_steps(*arguments, on=None):
 
 
 @pytest.mark.parametrize("on", [None, pytest.param(Processes(ranks=2), marks=pytest.mark.soak)])
-@pytest.mark.parametrize("source", [sampler_steps, constant_batch, accumulation, shards, streams])
+@pytest.mark.parametrize(
+    "source",
+    [
+        sampler_steps,
+        pytest.param(constant_batch, marks=pytest.mark.soak(release=True)),
+        pytest.param(accumulation, marks=pytest.mark.soak(release=True)),
+        shards,
+        pytest.param(streams, marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_the_job_continues_with_the_data_after_those_steps_however_often_it_starts(
     tmp_path, rollback, source, on
 ):

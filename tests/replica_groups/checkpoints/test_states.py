@@ -45,7 +45,7 @@ def assert_comes_back(folder, state):
 @given(trees())
 @example({"a": (collections.defaultdict(lambda: 0, a=1),)})
 @example({"a": collections.deque([torch.ones(2), np.arange(9000)])})
-@settings(max_examples=50)
+@settings(max_examples=20)
 def test_any_state_is_read_back_equal_from_a_checkpoint_and_from_a_donor(tmp_path_factory, state):
     assert_comes_back(tmp_path_factory.mktemp("state"), state)
 

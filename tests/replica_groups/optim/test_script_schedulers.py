@@ -169,9 +169,9 @@ def sgd_with_a_tensor(parameters, lr):
     ("make_optimizer", "make_scheduler"),
     [
         (torch.optim.SGD, WarmUp),
-        (torch.optim.SGD, FromTable),
+        pytest.param(torch.optim.SGD, FromTable, marks=pytest.mark.soak(release=True)),
         (AroundSGD, halving),
-        (sgd_with_a_tensor, halving),
+        pytest.param(sgd_with_a_tensor, halving, marks=pytest.mark.soak(release=True)),
     ],
 )
 def test_through_aborts_and_a_resume_the_weights_are_those_of_plain_torch(

@@ -111,7 +111,7 @@ def test_any_loop_catches_up_in_automatic_groups(monkeypatch, caplog):
         (over_steps, None, '"wait"\r', False),
         (as_for_0_2_0, "wait", "run_along", False),
         (as_for_0_2_0, "run_along", "wait", True),
-        (as_for_0_2_0, None, "run_along", True),
+        pytest.param(as_for_0_2_0, None, "run_along", True, marks=pytest.mark.soak(release=True)),
     ],
 )
 def test_a_choice_holds_and_gets_no_advice(script, join, variable, catches_up, monkeypatch, caplog):

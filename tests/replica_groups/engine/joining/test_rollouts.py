@@ -58,7 +58,7 @@ def test_a_group_that_rejoins_plays_with_the_jobs_weights(join, on):
     assert not rejoined.catch_up_steps
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak(release=True))])
 @pytest.mark.parametrize("options", [{"min_replicas": 2}, OVER_GROUP], ids=str)
 def test_so_it_does_if_the_others_wait_for_it_or_have_another_transport(options, ranks):
     on = Processes(ranks=ranks) if ranks > 1 else None

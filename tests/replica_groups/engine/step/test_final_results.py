@@ -33,7 +33,15 @@ def victim(loop: str, moment_s: float) -> dict[str, object]:
     return {"loop": loop, "die_after_s": moment_s, "after_steps": STEPS_BEFORE}
 
 
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize(
+    "loop",
+    [
+        pytest.param(
+            it, marks=() if it in ("clips", "accumulates") else pytest.mark.soak(release=True)
+        )
+        for it in LOOPS
+    ],
+)
 def test_a_kill_leaves_equal_replicas_where_a_loop(loop: str) -> None:
     sweep(loop, [0.0008, 0.0025])
 

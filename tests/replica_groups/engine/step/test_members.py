@@ -52,7 +52,7 @@ def test_an_aborted_steps_samples_are_drawn_again_by_another_group() -> None:
         assert_same_bits(members)
 
 
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.soak(release=True))])
 def test_a_death_within_an_inquiry_leaves_the_others_agreed_on_the_samples(victim) -> None:
     with Job(3) as job:
         plans = {0: {"object_at_step": 5}, 1: {}}

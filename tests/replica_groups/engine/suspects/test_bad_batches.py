@@ -80,9 +80,9 @@ def test_a_batch_that_the_script_reports_twice_is_skipped(kind):
     ("kind", "how"),
     [
         *((kind, "nan") for kind in SOURCES),
-        ("sampler", "reported"),
-        ("sampler", "skipped"),
-        ("shards", "skipped"),
+        pytest.param("sampler", "reported", marks=pytest.mark.soak(release=True)),
+        pytest.param("sampler", "skipped", marks=pytest.mark.soak(release=True)),
+        pytest.param("shards", "skipped", marks=pytest.mark.soak(release=True)),
     ],
 )
 def test_with_two_ranks_a_group_the_batch_of_the_right_rank_is_skipped(kind, how):
