@@ -32,6 +32,24 @@ def test_the_last_finite_checkpoint_is_kept_and_a_resume_prefers_it(tmp_path, ca
     assert saved(tmp_path) == [16, 18, 20]
 
 
+@pytest.mark.parametrize(("value", "resumes_at"), [(torch.nan, 2), (torch.inf, 3)])
+def test_a_resume_skips_nan_in_the_optimizers_state_but_no_overflow(tmp_path, value, resumes_at):
+    def train():
+        with es.Manager() as manager:
+            net = make_net()
+            model, optimizer = wrap(manager, net, torch.optim.AdamW(net.parameters()))
+            es.Checkpointer(manager, tmp_path, every_steps=2, keep=1)
+            if began_at := manager.current_step():
+                return began_at
+            for _ in manager.steps(3):
+                make_step(model, optimizer, torch.randn(2, 4))
+                wait_for_saves()
+            optimizer.state[net[0].weight]["exp_avg_sq"][0, 0] = value
+        return 0
+
+    assert (train(), train()) == (0, resumes_at)
+
+
 def test_without_a_finite_checkpoint_the_job_resumes_from_the_newest(tmp_path, caplog):
     training = Drifting(tmp_path, every_steps=2)
     diverge(training, at=1, steps=8)

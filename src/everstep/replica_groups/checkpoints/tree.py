@@ -27,7 +27,7 @@ import xxhash
 from everstep.errors import ConfigError
 from everstep.replica_groups.checkpoints import dcp_format
 from everstep.replica_groups.checkpoints.files import Intent, Shard, newer_version
-from everstep.replica_groups.checkpoints.finite import is_finite, weights_among
+from everstep.replica_groups.checkpoints.finite import is_finite, moments_among, weights_among
 from everstep.replica_groups.checkpoints.host_copies import HostValues, copy_later, copy_now
 from everstep.replica_groups.checkpoints.slices import Division, Exchange, divide
 from everstep.replica_groups.engine.state.kept_file import Box
@@ -111,7 +111,8 @@ class StateCopy:
             copy_later(own) if is_last else copy_now(own, may_pin=not self.division.is_uneven)
         )
         self._weights = weights_among(tensors, registry)
-        # The paths of the weights that `contents` has yielded, and that are not finite.
+        self._checked = self._weights | moments_among(tensors, registry)
+        # The paths of those that `contents` has yielded, and that are not finite.
         self.nonfinite: set[str] = set()
         # A tensor's *path* is its place in the state, such as "model.weight". It is stored under
         # that name, unless `compare_with_rank_0` gives it another.
@@ -173,7 +174,8 @@ class StateCopy:
         for path, local in self._tensors.items():
             if (read := self._values.get(path)) is not None:
                 values = read()
-                if path in self._weights and not is_finite(values):
+                may_overflow = path not in self._weights
+                if path in self._checked and not is_finite(values, may_overflow=may_overflow):
                     self.nonfinite.add(path)
                 yield self._names[path], local.shard, values
 
