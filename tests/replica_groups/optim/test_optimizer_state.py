@@ -218,11 +218,26 @@ def test_an_optimizer_that_is_registered_by_hand_keeps_its_types_too(tmp_path):
     assert optimizer.state[weight]["momentum"].tolist() == (torch.ones(2) / 3).tolist()
 
 
-def test_layers_that_the_script_freezes_and_the_checkpoint_does_not_are_mentioned(tmp_path, caplog):
-    start(tmp_path, 1)
-    start(tmp_path, 2, schedule=lambda sgd: freeze(sgd.param_groups[0]["params"][0]))
-    assert "the checkpoint have different settings: 1 parameters are frozen" in caplog.text
+def layers_changed_by_a_job(folder, stop, frozen, unfreezes_at=None):
+    """Train three layers up to `stop`, and return the numbers of those that its last step changes."""
+    net = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, net, torch.optim.AdamW(net.parameters()))
+        for number in frozen:
+            net[number].requires_grad_(False)
+        es.Checkpointer(manager, folder)
+        for step in manager.steps(stop):
+            if step == unfreezes_at:
+                net[0].requires_grad_(True)
+            before = [it.weight.detach().clone() for it in net]
+            make_step(model, optimizer, torch.ones(2, 4))
+    return [at for at, it in enumerate(net) if not torch.equal(it.weight, before[at])]
 
 
-def freeze(parameter):
-    parameter.requires_grad_(False)
+def test_an_edit_of_the_frozen_layers_applies_and_what_the_loop_has_unfrozen_stays(
+    tmp_path, caplog
+):
+    assert layers_changed_by_a_job(tmp_path, 2, frozen=[0, 1], unfreezes_at=1) == [0, 2]
+    assert layers_changed_by_a_job(tmp_path, 3, frozen=[0, 2]) == [0, 1]
+    assert layers_changed_by_a_job(tmp_path, 4, frozen=[0, 1]) == [0, 2]
+    assert "different settings" not in caplog.text

@@ -104,6 +104,8 @@ class Reducer:
         self._stand_ins = StandIns(module)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
+        if not engine.has_joined:
+            engine.add_listener(self._trained)
         self.views = BucketViews(self._parameters)
         # The size of a bucket, if the script has chosen one.
         self.bucket_bytes: int | None = None
@@ -342,13 +344,16 @@ class Reducer:
 
         A joiner fetches this, since its own script may have frozen other layers so far.
         """
-        return {"which": self._trained.flags(), "is_shared": self._are_weights_shared}
+        flags = {"which": self._trained.flags(), "began_with": self._trained.began_with}
+        return {**flags, "is_shared": self._are_weights_shared}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        flags = state["which"]
         self._are_weights_shared = state["is_shared"]
-        changed = self._trained.take_over(flags)
-        if changed:
+        # Releases before 0.11 have not stored "began_with".
+        self._trained.began_with = state.get("began_with", self._trained.began_with)
+        if "began_with" in state and self._engine.is_from_checkpoint:
+            self._trained.resume(state["which"], state["began_with"])
+        elif changed := self._trained.take_over(state["which"]):
             # Warn that the loaded flags have overruled the script's. "One of them" means this
             # script on one side, and the first group or the checkpoint on the other.
             self._engine.warn_of_overruled(f"{changed} parameters are frozen in only one of them")

@@ -3,6 +3,9 @@
 Scripts freeze and unfreeze parameters, and GANs do so in every step. All members must freeze the
 same ones. Each set of trained parameters has buckets of its own (buckets.py). Each Reducer
 (reducer.py) has one `TrainedParameters`.
+
+A script has *edited* a parameter if it begins with another flag than the last job's script did. Such
+a flag replaces the checkpoint's. All others are the checkpoint's, since the loop may have set them.
 """
 
 import operator
@@ -11,13 +14,14 @@ from collections.abc import Callable, Mapping
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from everstep.replica_groups.engine.loop.listeners import Listener
 from everstep.replica_groups.engine.reductions.buckets import BUCKET_BYTES, Bucket, make_buckets
 from everstep.torch_private.backward import put_last
 
 _requires_grad = operator.attrgetter("requires_grad")
 
 
-class TrainedParameters:
+class TrainedParameters(Listener):
     """One module's parameters, of which those with `requires_grad` are trained."""
 
     def __init__(
@@ -32,6 +36,15 @@ class TrainedParameters:
         self._bucket_bytes = BUCKET_BYTES
         self._hooked_ids: set[int] = set()
         self._hooks: list[RemovableHandle] = []
+        # These are the flags before the first step, in this script and in the one that began the job.
+        self._of_script = self.began_with = self.flags()
+        self._has_begun = False
+
+    def before_step_begins(self) -> None:
+        """Allow for a script that freezes parameters after it has wrapped the module."""
+        if not self._has_begun:
+            self._has_begun = True
+            self._of_script = self.began_with = self.flags()
 
     def buckets(self) -> list[Bucket]:
         """Return the buckets of the parameters that are trained now, and hook these parameters."""
@@ -87,11 +100,16 @@ class TrainedParameters:
         """Return a digit for each parameter: "1" if it is trained, and "0" if it is frozen."""
         return "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
 
+    def resume(self, flags: str, began_with: str) -> None:
+        """Take over a checkpoint's flags, except for those that the script has edited."""
+        each = zip(self._of_script, began_with, flags, strict=True)
+        self.take_over("".join(saved if own == former else own for own, former, saved in each))
+        self.began_with = self._of_script
+
     def take_over(self, flags: str) -> int:
         """Freeze and unfreeze as another member's `flags()` say. Return how many have changed."""
-        own_flags = self.flags()
-        if own_flags == flags:
-            return 0
-        for parameter, is_trained in zip(self._parameters, flags, strict=True):
-            parameter.requires_grad_(is_trained == "1")
-        return sum(own != loaded for own, loaded in zip(own_flags, flags, strict=True))
+        each = zip(self._parameters, self.flags(), flags, strict=True)
+        changes = [(parameter, flag) for parameter, own, flag in each if own != flag]
+        for parameter, flag in changes:
+            parameter.requires_grad_(flag == "1")
+        return len(changes)
