@@ -92,6 +92,7 @@ class Watched(Trainer):
     @dataclass(kw_only=True, slots=True)
     class Config(Trainer.Config):
         dies_at: int = 0
+        diverges_at: int = 0
     seen = None
     def write(self, **what):
         with Path(self.config.dump_folder, os.environ["REPLICA_GROUP_ID"] + ".jsonl").open("a") as file:
@@ -99,6 +100,8 @@ class Watched(Trainer):
     def train_step(self, batches):
         self.drawn = []  # what an earlier attempt at this step had drawn does not count
         super().train_step(batches)
+        if self.step == self.config.diverges_at and os.environ["RANK"] == "1":
+            next(self.model_parts[0].parameters()).detach().to_local().fill_(torch.nan)
     def post_dataloading_process(self, inputs, labels):
         self.drawn += (inputs["input"][:, 0] * 64 + inputs["input"][:, 1]).tolist()
         return super().post_dataloading_process(inputs, labels)
@@ -288,6 +291,21 @@ def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(
     ]  # its part of the data is the dead one's for a step more
     drawn = [number for own in steps for line in own for number in line["samples"]]
     assert len(set(drawn)) == len(drawn), "no sample comes twice"
+
+
+def test_weights_with_nan_in_one_shard_are_saved_aside_and_the_next_job_goes_back(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    settings = ["--training.steps", "4", "--checkpoint.interval", "2"]
+    settings += ["--parallelism.spmd-backend", "partial_dtensor"]
+    agent = start(spawn, tmp_path, *settings, "--diverges-at", "4", ranks=2)
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
+    folder = tmp_path / "checkpoint"
+    saved = {str(it.parent.relative_to(folder)) for it in folder.rglob(".metadata")}
+    assert saved == {"step-2", "not-finite/step-4"}
+    again = start(spawn, tmp_path, *settings, ranks=2)
+    assert again.wait(DEADLINE_S) == 0, again.output()
+    assert told(tmp_path, "began")[0][-1]["began"] == 2
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

@@ -84,6 +84,13 @@ def test_alone_it_trains_as_torchtitan_does(spawn, tmp_path):
     assert len(own) == 6
 
 
+def test_weights_with_nan_are_saved_aside_and_the_next_job_goes_back(spawn, tmp_path):
+    run_alone(spawn, tmp_path, "0", is_ours=True, steps=11, diverges=11)
+    assert list(tmp_path.glob("checkpoint/not-finite/**/step-11/.metadata"))
+    run_alone(spawn, tmp_path, "1", is_ours=True, steps=11)
+    assert told(tmp_path, "began")[1][0]["began"] == 10
+
+
 def test_groups_train_one_model_and_one_average_through_two_kills_and_a_stop(spawn, tmp_path):
     plan = {"steps": 30, "tokens": 4 * BATCH, "ema": True, "logs": True}
     plan |= {"main_dies": 5, "other_dies": 12, "stops": 15}

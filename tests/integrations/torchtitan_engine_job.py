@@ -62,6 +62,8 @@ class Watched(Trainer):
         # What an earlier attempt at this step has drawn does not count.
         self.drawn = []
         super().train_step(data_iterator)
+        if self.engine.num_completed_steps == PLAN.get("diverges"):
+            next(self.engine.model_parts[0].parameters()).detach().fill_(torch.nan)
 
     def should_continue_training(self):
         engine = self.engine

@@ -19,6 +19,7 @@ from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface.loop import replaced_function
 from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.integrations.replica_groups.trainer import on_any_rank
 from everstep.replica_groups.engine.api import Trait
 from everstep.replica_groups.manager import engine_of
 from everstep.settings.worker_environment import Grouping, grouping
@@ -103,13 +104,6 @@ class ShardedRanks:
         dist.broadcast(flag, src=0)
         return bool(flag)
 
-    def weights_of_any_rank(self, own: set[str]) -> set[str]:
-        """Return the union of the ranks' names of weights. All ranks call this together."""
-        names = [name for name, _ in self._trainer.model.named_parameters()]
-        flags = torch.tensor([int(name in own) for name in names], device=self._trainer.args.device)
-        dist.all_reduce(flags)
-        return {name for name, flag in zip(names, flags.tolist(), strict=True) if flag}
-
     def save_together(self, save: Callable[[], object]) -> None:
         """Let the trainer save. If the storage refuses any rank, this raises on all of them.
 
@@ -132,8 +126,7 @@ class ShardedRanks:
         except (Exception, CheckpointException) as error:
             # The other ranks must learn of any error before this rank raises it.
             failure = error
-        has_failed = torch.tensor([int(failure is not None)], device=self._trainer.args.device)
-        dist.all_reduce(has_failed)
+        has_failed = on_any_rank(failure is not None, self._trainer.args.device)
         if isinstance(failure, Exception):
             raise failure
         if has_failed:

@@ -66,6 +66,7 @@ from everstep.integrations.replica_groups.trainer import (
     ReplicaGroupLoader,
     announced_workers,
     make_manager,
+    on_any_rank,
     warn_of_diverged,
 )
 from everstep.integrations.replica_groups.trainer_saves import Outcome, TrainerSaves
@@ -418,11 +419,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         settings = self._trainer.args
         step = self._trainer.state.global_step
         usual = settings.output_dir, settings.push_to_hub
-        diverged = self._finite.diverged()
         self._missing_step = None
-        if self._sharded is not None:
-            diverged = self._sharded.weights_of_any_rank(diverged)
-        if diverged:
+        diverged = self._finite.diverged()
+        if diverged if self._sharded is None else on_any_rank(bool(diverged), settings.device):
             self._missing_step = step
             settings.output_dir = str(Path(settings.output_dir, NOT_FINITE))
             settings.push_to_hub = False

@@ -91,16 +91,22 @@ class FiniteWeights:
         return {name for it, exempt in self._exempt.items() for name in _nonfinite_in(it) - exempt}
 
 
+def on_any_rank(condition: bool, device: torch.device) -> bool:
+    """Return whether the condition holds on any rank of this group. All call this together."""
+    count = torch.tensor(int(condition), device=device)
+    torch.distributed.all_reduce(count)
+    return bool(count)
+
+
 def _nonfinite_in(model: torch.nn.Module) -> set[str]:
     return {name for name, weight in model.named_parameters() if not is_finite(weight)}
 
 
 def warn_of_diverged(weights: set[str], path: object) -> None:
-    log.warning(
-        "%s, so this checkpoint goes to %s. The job would resume from the last finite one",
-        describe_nonfinite(weights),
-        path,
-    )
+    """`weights` is empty if only another rank has them."""
+    if weights:
+        text = "%s, so this checkpoint goes to %s. The job would resume from the last finite one"
+        log.warning(text, describe_nonfinite(weights), path)
 
 
 class ReplicaGroupLoader:

@@ -25,6 +25,12 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
+from everstep.integrations.replica_groups.trainer import (
+    NOT_FINITE,
+    FiniteWeights,
+    on_any_rank,
+    warn_of_diverged,
+)
 from everstep.integrations.torchtitan.data import ShardedData
 from everstep.replica_groups.ddp import DistributedDataParallel
 from everstep.replica_groups.diloco import DiLoCo, nesterov, plain_average
@@ -97,6 +103,9 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
         if self._checkpointer is not None:
             self._original_save = self._checkpointer.save
             self._checkpointer.save = self._write_if_first
+            self._finite = FiniteWeights()
+            for part in self._holder.model_parts:
+                self._finite.watch(part)
 
     # ---- where a release keeps its parts
 
@@ -329,7 +338,18 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
             return self._write_if_due(curr_step, last_step)
 
     def _write_if_due(self, curr_step: int, last_step: bool) -> bool:
-        has_written = bool(self._original_save(curr_step, last_step))
+        """Let the trainer save. With NaN or infinite weights, it saves and purges in a subfolder."""
+        checkpointer = self._checkpointer
+        folder = checkpointer.folder
+        if checkpointer._should_save(curr_step, last_step):
+            diverged = self._finite.diverged()
+            if on_any_rank(bool(diverged), self._holder.device):
+                checkpointer.folder = f"{folder}/{NOT_FINITE}"
+                warn_of_diverged(diverged, checkpointer.folder)
+        try:
+            has_written = bool(self._original_save(curr_step, last_step))
+        finally:
+            checkpointer.folder = folder
         if has_written:
             self._saved_step = curr_step
         return has_written
