@@ -15,7 +15,7 @@ import transformers
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback
 
 from everstep.integrations.huggingface import checkpoint_in_memory
-from tests.integrations.memory.attempt import zero_config
+from tests.integrations.memory.attempt import digest_of, zero_config
 from tests.integrations.memory.cpu_sharding import allow_sharding_on_cpus
 
 # accelerate would import this in each fork.
@@ -56,6 +56,11 @@ class Rates(TrainerCallback):
         lr_scheduler.base_lrs = [it * self.factor for it in lr_scheduler.base_lrs]
         for group in optimizer.param_groups:
             group["lr"] *= self.factor
+
+
+class Shrinking(TrainerCallback):
+    def on_epoch_end(self, *_, model, **__):
+        model.lm_head.weight.detach().mul_(0.9)
 
 
 class Counting(Trainer):
@@ -137,9 +142,12 @@ def make_trainer(get, rows):
     data = datasets.Dataset.from_dict({"input_ids": rows, "labels": rows})
     stream = data.to_iterable_dataset(2).shuffle(seed=0, buffer_size=4)
     kind = {"saved": SavedCounting, "forgotten": Counting}.get(get("own_state"), Trainer)
-    trainer = kind(
-        make_model(get), args, with_noise, stream if get("stream") else data, data.take(4)
-    )
+    collator = with_noise
+    if get("seeded_collator"):
+        collator = transformers.DataCollatorForLanguageModeling(
+            make_tokenizer(), mlm_probability=0.6, seed=3
+        )
+    trainer = kind(make_model(get), args, collator, stream if get("stream") else data, data.take(4))
     if get("own_state"):
         trainer.add_callback(SavedAverage if kind is SavedCounting else Average)
     if args.load_best_model_at_end:
@@ -153,15 +161,18 @@ def make_trainer(get, rows):
     return trainer
 
 
-def make_trl_trainer(get, rows):
-    trl = importlib.import_module("trl")
+def make_tokenizer():
     words = tokenizers.Tokenizer(
         tokenizers.models.WordLevel({f"w{it:02}": it for it in range(WORDS)}, "w00")
     )
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer = transformers.PreTrainedTokenizerFast(
-        tokenizer_object=words, pad_token="w00", eos_token="w02"
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, pad_token="w00", mask_token="w01", eos_token="w02"
     )
+
+
+def make_trl_trainer(get, rows):
+    trl = importlib.import_module("trl")
     texts = ["".join(f"w{it:02} " for it in row) for row in rows]
     method = get("trl")
     columns = {
@@ -169,6 +180,7 @@ def make_trl_trainer(get, rows):
         "DPO": {"prompt": texts, "chosen": texts, "rejected": texts[::-1]},
         "GRPO": {"prompt": texts},
     }
+    data = datasets.Dataset.from_dict(columns[method])
     model = make_model(get)
     more = {
         "DPO": {"ref_model": copy.deepcopy(model)},
@@ -179,8 +191,10 @@ def make_trl_trainer(get, rows):
     return getattr(trl, f"{method}Trainer")(
         model,
         args=getattr(trl, f"{method}Config")(**make_options(get)),
-        train_dataset=datasets.Dataset.from_dict(columns[method]),
-        processing_class=tokenizer,
+        train_dataset=data,
+        eval_dataset=data.take(4),
+        processing_class=make_tokenizer(),
+        callbacks=[trl.BEMACallback(update_freq=2)] if get("bema") else [],
         **more.get(method, {}),
     )
 
@@ -201,6 +215,8 @@ def train(attempt):
 
     if get("rate_factor"):
         trainer.add_callback(Rates(get("rate_factor")))
+    if get("shrinks"):
+        trainer.add_callback(Shrinking)
     trainer.add_callback(Failures)
     if not get("plain"):
         checkpoint_in_memory(trainer, attempt.own_objects(), **attempt.options)
@@ -222,6 +238,7 @@ def train(attempt):
     attempt.finish(
         trainer.model,
         log=log,
+        bema=get("bema") and digest_of(LlamaForCausalLM.from_pretrained("out/bema")),
         best=best and re.sub(r".*/run-\w+/", "", best),
         scaler=scaler and scaler.state_dict(),
         state={key: str(it) for key, it in vars(trainer.state).items() if key.endswith("_steps")},

@@ -16,6 +16,8 @@ SCRIPT = "huggingface_script"
 # These come before an epoch's last step, in its middle, and at its start.
 KILLS = [4, 7, 10]
 GRPO = {"num_generations": 2, "max_completion_length": 4, "num_iterations": 3, "max_steps": 14}
+WORKERS = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+PERSISTENT = {f"dataloader_{name}": it for name, it in WORKERS.items()}
 VARIANTS = {
     "ddp": {"ranks": 2},
     # Its save to disk crashes on a CPU.
@@ -34,9 +36,15 @@ VARIANTS = {
     },
     "own_state": {"own_state": "saved"},
     "qlora": {"qlora": True},
+    "seeded_collator": {"seeded_collator": True},
     "trl_sft": {"trl": "SFT"},
+    "trl_bema": {"trl": "SFT", "bema": True},
     "trl_dpo": {"trl": "DPO", "args": {"sync_ref_model": True, "ref_model_sync_steps": 3}},
     "trl_grpo": {"trl": "GRPO", "args": GRPO},
+    "trl_grpo_evaluation": {
+        "trl": "GRPO",
+        "args": GRPO | PERSISTENT | {"eval_strategy": "steps", "eval_steps": 2},
+    },
 }
 
 
@@ -46,10 +54,8 @@ def test_kills_change_nothing_with(jobs, name):
 
 
 def test_the_evaluations_persistent_workers_draw_no_second_seed(jobs):
-    options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
-    args = {f"dataloader_{name}": it for name, it in options.items()}
-    jobs.run(kills=[7], args=args)
-    jobs.run("plain", plain=True, args=args)
+    jobs.run(kills=[7], args=PERSISTENT)
+    jobs.run("plain", plain=True, args=PERSISTENT)
     assert jobs.results()[0]["weights"] == jobs.results("plain")[0]["weights"]
 
 
@@ -63,14 +69,23 @@ def test_the_next_job_continues_after_a_stop(jobs):
     jobs.assert_stop_changes_nothing(ranks=2)
 
 
-@pytest.mark.parametrize("steps", [5, 7])
-def test_a_larger_limit_extends_a_finished_training(jobs, steps):
+@pytest.mark.parametrize(("steps", "stream"), [(5, False), (7, False), (3, True)])
+def test_a_larger_limit_extends_a_finished_training_and_ends_each_epoch_once(jobs, steps, stream):
     args = {"lr_scheduler_type": "constant", "eval_strategy": "no", "max_steps": 12}
-    jobs.run(directory="resume", args=args | {"max_steps": steps})
-    jobs.run(directory="resume", args=args)
-    jobs.run("plain", plain=True, args=args)
+    plan = {"shrinks": True, "stream": stream}
+    jobs.run(directory="resume", args=args | {"max_steps": steps}, **plan)
+    jobs.run(directory="resume", args=args, **plan)
+    jobs.run("plain", plain=True, args=args, **plan)
     assert jobs.starts() == [0, steps]
     assert jobs.results()[0]["weights"] == jobs.results("plain")[0]["weights"]
+
+
+def test_a_job_without_a_step_repeats_the_end_of_an_incomplete_epoch(jobs):
+    args = {"max_steps": 7, "eval_strategy": "epoch", "save_strategy": "epoch"}
+    plan = {"directory": "resume", "shrinks": True, "args": args}
+    jobs.run(**plan)
+    assert "no step is left" in jobs.run(adapter={"allow_finished": True}, **plan)
+    jobs.assert_undisturbed(**plan)
 
 
 def test_kills_change_nothing_in_a_job_that_has_resumed_from_disk_within_an_epoch(jobs):

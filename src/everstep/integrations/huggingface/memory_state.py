@@ -5,6 +5,7 @@ Each class gives one of them `state_dict()` and `load_state_dict()`.
 
 import glob
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,7 @@ class Progress:
             "state": fields,
             "attributes": {name: attributes[name] for name in self.names if name in attributes},
             "unlogged_loss": self.unlogged_loss,
+            "averages": self._averages(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -67,7 +69,20 @@ class Progress:
         vars(self._trainer.state).update(state["state"], log_history=history)
         vars(self._trainer).update(state["attributes"])
         self.unlogged_loss = state["unlogged_loss"]
+        # Releases before 0.11 have not stored these, and a job may add or remove the callback.
+        averages = self._averages()
+        for name in averages.keys() & state.get("averages", {}).keys():
+            averages[name].copy_(state["averages"][name])
         self._locate_best()
+
+    def _averages(self) -> dict[str, torch.Tensor]:
+        """Return the tensors of TRL's BEMACallback, which has no state of its own."""
+        return {
+            f"{at}.{name}.{kind}": tensor.detach()
+            for at, it in enumerate(filter(is_bema, self._trainer.callback_handler.callbacks))
+            for name, *own in zip(it.param_names, it.theta0_params, it.ema_params, strict=True)
+            for kind, tensor in enumerate([*own, it.running_model.get_parameter(name)])
+        }
 
     def _locate_best(self) -> None:
         """Correct the path of the loaded state's best checkpoint, or forget one that is gone."""
@@ -98,6 +113,12 @@ class Exported:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, value in state.items():
             setattr(self._callback, name, value)
+
+
+def is_bema(callback: object) -> bool:
+    return isinstance(
+        callback, getattr(sys.modules.get("trl.trainer.callbacks"), "BEMACallback", ())
+    )
 
 
 def _as_json(value: Any) -> object:

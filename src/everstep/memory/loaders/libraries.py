@@ -53,6 +53,19 @@ def is_mosaic_loader(loader: Any) -> bool:
     return is_loader and is_mosaic_dataset(loader.dataset)
 
 
+def create_collators_generator(loader: object) -> None:
+    """Let a seeded collator of transformers create its generator now, so that it can be found."""
+    collator: Any = getattr(loader, "collate_fn", None)
+    # The Trainer may have wrapped it.
+    collator = getattr(collator, "data_collator", collator)
+    is_masking = _is_a(
+        collator, "transformers.data.data_collator", "DataCollatorForLanguageModeling"
+    )
+    is_in_workers = getattr(loader, "num_workers", 0)
+    if is_masking and not is_in_workers and collator.seed and collator.generator is None:
+        collator.create_rng()
+
+
 def is_progress_bar(loader: object) -> bool:
     return _is_a(loader, "tqdm.std", "tqdm")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.memory.loaders.libraries import is_mosaic_dataset
+from everstep.memory.loaders.libraries import create_collators_generator, is_mosaic_dataset
 from everstep.memory.loaders.reader_bookmark import Inputs, Leftovers
 from everstep.state.datasets_nodes import is_hugging_face_stream
 from everstep.state.objects import Objects
@@ -46,6 +46,7 @@ class Parts:
         # A script that resumes by itself may wrap the sampler, which must not change the names.
         named = {f"sampler{depth}": it for depth, it in enumerate(reversed(samplers))}
         self._samplers = named
+        create_collators_generator(loader)
         self.find_generators()
         self.initial_generators = get_states(self._own_generators)
         with_dataset = named | {"dataset": dataset}
