@@ -82,7 +82,8 @@ OF_LOOPS = [
         "let Everstep make the iterator|create the iterator before the loop|ignore an iterator"
         "|repeat a loader with Everstep's iterator|do not interleave loops|put a prefetcher inside"
         "|put a prefetcher inside the loop|create the same iterators|call next() on the iterator"
-        "|pass an object with next_batch()",
+        "|pass an object with next_batch()|read a passed stream in the loop"
+        "|do not pass a prefetched stream",
     ),
     Exit(
         90,

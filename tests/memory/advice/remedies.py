@@ -346,6 +346,29 @@ OF_LOADERS = {
               train(model, optimizer, x)
         """,
     ),
+    "read a passed stream in the loop": Remedy(
+        "another thread reads ahead in the passed object 'stream'.* Read it in the loop instead",
+        """
+          objects["stream"] = stream = CountingStream()
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - batches = prefetched_by_thread(stream)
+          for step in memory.steps(STEPS):
+        -     train(model, optimizer, next(batches))
+        +     train(model, optimizer, stream.next_batch())
+        """,
+    ),
+    "do not pass a prefetched stream": Remedy(
+        "another thread reads ahead .* do not pass it and put the prefetcher inside memory.iter",
+        """
+          stream = CountingStream()
+        - objects["stream"] = stream
+          memory = es.MemoryCheckpointer(objects, **OPTIONS)
+        - batches = prefetched_by_thread(stream)
+        + batches = memory.iter(prefetched_by_thread(stream))
+          for step in memory.steps(STEPS):
+              train(model, optimizer, next(batches))
+        """,
+    ),
     "pass an object with next_batch()": Remedy(
         "keep calling it, and pass the object to es.MemoryCheckpointer",
         """

@@ -46,6 +46,24 @@ class Meter:
         return over_ranks(self.total) / over_ranks(self.count)
 
 
+class CountingStream:
+    position = 0
+
+    def next_batch(self):
+        self.position += BATCH
+        return batch_at(self.position - BATCH)
+
+    def __iter__(self):
+        while True:
+            yield self.next_batch()
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
 def build():
     """Return the model and the optimizer, and arrange the disturbance."""
     if RANKS > 1:

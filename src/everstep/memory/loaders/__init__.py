@@ -18,6 +18,7 @@ Nothing here knows the script's loops, so the trainers' adapters use it too. Rea
     iterators.py         the iterators of `memory.iter()`
     read_changes.py      what a read changes in the script's objects, such as a stream's position
     read_ahead.py        notices such a position that is ahead of the loop
+    thread_reads.py      notices a thread that prefetches from a passed stream
     next_pass.py         what the last epoch leaves for a later job that adds epochs
     worker_seeds.py      the seed that a validation loader's persistent workers draw once
     splits.py            the indices of the script's Subsets

@@ -59,7 +59,7 @@ class ReadAheadCheck:
         report: Callable[[str], None],
     ) -> None:
         """The reader itself restores the objects in `restored`. `report` may raise."""
-        self._objects = _without(objects, restored)
+        self._objects = without(objects, restored)
         self._loader = loader
         self._report = report
         # For each read so far, this has by how much it has advanced each integer.
@@ -96,8 +96,7 @@ class ReadAheadCheck:
         return advances
 
     def _advances_in_pause(self, before: _Values) -> Collection[_Path]:
-        threads = (it for it in threading.enumerate() if not it.name.startswith("everstep"))
-        if len(list(threads)) == 1 and not getattr(self._loader, "num_workers", 0):
+        if not has_other_threads() and not getattr(self._loader, "num_workers", 0):
             return ()
         time.sleep(PAUSE_S)
         return self._compare(before, _values_in(self._objects))
@@ -114,22 +113,30 @@ class ReadAheadCheck:
     def _saved(self, paths: Collection[_Path]) -> list[_Path]:
         """Return those integers that a checkpoint has. A `state_dict()` may allow for the read-ahead."""
         values = _values_in(self._objects) if paths else {}
-        saved = []
-        for path in sorted(paths, key=repr):
-            owner = self._objects[str(path[0])]
-            state = _values_in({"": owner.state_dict()}) if has_state_dict(owner) else values
-            if values.get(path) in state.values():
-                saved.append(path)
-        return saved
+        return [
+            path
+            for path in sorted(paths, key=repr)
+            if values.get(path) in saved_integers(self._objects[str(path[0])]).values()
+        ]
+
+
+def has_other_threads() -> bool:
+    return sum(not it.name.startswith("everstep") for it in threading.enumerate()) > 1
+
+
+def saved_integers(owner: Any) -> Integers:
+    """Return the integers that a checkpoint has of a passed object."""
+    values = _values_in({"": owner.state_dict() if has_state_dict(owner) else owner})
+    return {path: it for path, it in values.items() if isinstance(it, int)}
 
 
 def integers_in(objects: Objects) -> Integers:
     """Return the integers within the passed objects, by the names and keys that lead to them."""
-    values = _values_in(_without(objects, ()))
+    values = _values_in(without(objects, ()))
     return {path: it for path, it in values.items() if isinstance(it, int)}
 
 
-def _without(objects: Objects, restored: Collection[object]) -> dict[str, Any]:
+def without(objects: Objects, restored: Collection[object]) -> dict[str, Any]:
     return {
         name: it
         for name, it in objects.by_name.items()

@@ -1,0 +1,119 @@
+"""A thread that prefetches from a passed stream ends a new training. Other threads end none."""
+
+import textwrap
+
+import pytest
+
+soak = pytest.mark.soak
+
+LOOP = """
+import asyncio, collections, concurrent.futures, queue, threading, time
+pool = concurrent.futures.ThreadPoolExecutor(1)
+objects["stream"] = stream = CountingStream()
+{setup}
+memory = es.MemoryCheckpointer(objects, **OPTIONS)
+{start}
+for step in memory.steps(STEPS):
+{body}
+    train(model, optimizer, x)
+"""
+
+
+def loop(body, setup="", start=""):
+    body = textwrap.indent(textwrap.dedent(body), "    ")
+    return LOOP.format(setup=textwrap.dedent(setup), start=textwrap.dedent(start), body=body)
+
+
+PREFETCHING = {
+    "future": loop(
+        "x, future = future.result(), pool.submit(stream.next_batch)",
+        start="future = pool.submit(stream.next_batch)",
+    ),
+    "queue": loop("x = next(batches)", setup="batches = prefetched_by_thread(stream)"),
+    "slow reads": loop(
+        "x = next(batches)",
+        setup="""
+            class Slow(CountingStream):
+                def next_batch(self):
+                    time.sleep(0.1)
+                    return super().next_batch()
+            objects["stream"] = Slow()
+            batches = prefetched_by_thread(objects["stream"])
+        """,
+    ),
+    "within memory.iter": loop(
+        "x = next(batches)", start="batches = memory.iter(prefetched_by_thread(stream))"
+    ),
+}
+
+HEALTHY = {
+    "the loop waits for the read, and a thread counts": loop(
+        """
+            x = pool.submit(stream.next_batch).result()
+            pool.submit(objects["meter"].add, x)
+        """,
+        setup="""
+            class Counting(Meter):
+                def add(self, batch):
+                    super().add(batch)
+                    return self.count
+            objects["meter"] = Counting()
+        """,
+    ),
+    "asyncio waits for the read": loop("x = asyncio.run(asyncio.to_thread(stream.next_batch))"),
+    "the state has only what the loop has confirmed": loop(
+        """
+            x = next(batches)
+            stream.confirmed += BATCH
+        """,
+        setup="""
+            class Confirmed(CountingStream):
+                confirmed = 0
+                def state_dict(self):
+                    return {"position": self.confirmed}
+                def load_state_dict(self, state):
+                    self.confirmed = state["position"]
+            objects["stream"] = stream = Confirmed()
+        """,
+        start="""
+            memory.restore()
+            stream.position = stream.confirmed
+            batches = prefetched_by_thread(stream)
+        """,
+    ),
+    "the stream prefetches by itself": loop(
+        "x = stream.take()",
+        setup="""
+            class Prefetching(CountingStream):
+                taken = 0
+                batches = None
+                def take(self):
+                    self.batches = self.batches or prefetched_by_thread(self)
+                    self.taken += BATCH
+                    return next(self.batches)
+                def state_dict(self):
+                    return {"position": self.taken}
+                def load_state_dict(self, state):
+                    self.position = self.taken = state["position"]
+            objects["stream"] = stream = Prefetching()
+        """,
+    ),
+}
+
+
+def cases(scripts):
+    """Only the first is in the default selection."""
+    return [pytest.param(it, marks=[soak] if at else []) for at, it in enumerate(scripts)]
+
+
+@pytest.mark.parametrize("name", cases(PREFETCHING))
+def test_a_prefetcher_is_refused_before_a_batch_can_be_lost(training, name):
+    job = training(PREFETCHING[name]).run(code=90)
+    assert "another thread reads ahead in the passed object 'stream'" in job.log
+
+
+@pytest.mark.parametrize("name", cases(HEALTHY))
+def test_a_thread_that_loses_no_batch_is_not_refused(training, name):
+    job = training(HEALTHY[name]).run(disturbance="kill 7")
+    assert "reads ahead" not in job.log
+    job.assert_undisturbed()
