@@ -24,7 +24,7 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.integrations.overrides import override_methods
+from everstep.integrations.overrides import override_methods, replaced
 from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
@@ -199,11 +199,8 @@ class Accelerated:
         return original(tensor)
 
     def gather_for_metrics(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._is_gathering_metrics = True
-        try:
+        with replaced(self, _is_gathering_metrics=True):
             return original(*args, **kwargs)
-        finally:
-            self._is_gathering_metrics = False
 
     def _is_in_training_step(self) -> bool:
         is_training = any(model.training for model in self._wrappers)
@@ -391,11 +388,8 @@ class _ReplicaGroup(Accelerated):
         is_automatic = project.automatic_checkpoint_naming
         folder = str(Path(project.project_dir if is_automatic else output_dir, NOT_FINITE))
         warn_of_diverged(diverged, folder)
-        project.automatic_checkpoint_naming = False
-        try:
+        with replaced(project, automatic_checkpoint_naming=False):
             return original(folder, *args, **kwargs)
-        finally:
-            project.automatic_checkpoint_naming = is_automatic
 
     def _load_position(self, _: object, folder: str) -> None:
         """Restore the job's step and its position in the data, if the checkpoint has them."""

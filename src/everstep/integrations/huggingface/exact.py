@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from everstep.errors import ConfigError
-from everstep.integrations.overrides import override_methods
+from everstep.integrations.overrides import override_methods, replaced
 from everstep.integrations.replica_groups.planned_batches import has_plain_order
 from everstep.integrations.replica_groups.trainer import ReplicaGroupLoader, announced_workers
 from everstep.replica_groups.manager import Manager, engine_of
@@ -91,14 +91,9 @@ class ExactSteps:
 
     def train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         settings = self._trainer.args
-        usual = settings.gradient_accumulation_steps, settings.average_tokens_across_devices
-        settings.gradient_accumulation_steps = 1
         # A rank's own count of tokens would depend on which batches it gets.
-        settings.average_tokens_across_devices = True
-        try:
+        with replaced(settings, gradient_accumulation_steps=1, average_tokens_across_devices=True):
             return original(*args, **kwargs)
-        finally:
-            settings.gradient_accumulation_steps, settings.average_tokens_across_devices = usual
 
     def get_batch_samples(
         self, original: Callable[..., Any], epoch: Iterator[Step], _: int, *args: Any

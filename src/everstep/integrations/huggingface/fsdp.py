@@ -18,7 +18,7 @@ from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface.loop import replaced_function
-from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.integrations.overrides import override_methods, replaced, wrap_methods
 from everstep.integrations.replica_groups.trainer import on_any_rank
 from everstep.replica_groups.engine.api import Trait
 from everstep.replica_groups.manager import engine_of
@@ -83,13 +83,9 @@ class ShardedRanks:
         trainer.args.distributed_state = self._trainer_state
         engine_of(group.manager).declare(Trait.SHARDS_WITH_ACCELERATE)
         override_methods(trainer.accelerator, self._prepare_fsdp2, self.no_sync)
-        override_methods(
-            trainer,
-            self.evaluation_loop,
-            self._save_optimizer_and_scheduler,
-            self._load_optimizer_and_scheduler,
-            self._load_rng_state,
-        )
+        override_methods(trainer, self.evaluation_loop, self._load_rng_state)
+        stepping = "_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"
+        wrap_methods(trainer, self._with_torchs_optimizer, *stepping)
 
     def set_main(self, is_main: bool) -> None:
         """Tell the trainer whether this is the main process. Only a group's rank 0 can be that."""
@@ -112,12 +108,11 @@ class ShardedRanks:
         after each stage, so all their files exist when rank 0 marks the checkpoint as complete.
         """
         stages = "save_model", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"
-        undo = wrap_methods(self._trainer, self._together, *stages)
-        try:
-            with replaced_function("save_fsdp_model", self._together):
-                self._together(save)
-        finally:
-            undo()
+        with (
+            wrap_methods(self._trainer, self._together, *stages),
+            replaced_function("save_fsdp_model", self._together),
+        ):
+            self._together(save)
 
     def _together(self, stage: Callable[..., object], *args: Any, **kwargs: Any) -> None:
         failure: BaseException | None = None
@@ -169,33 +164,17 @@ class ShardedRanks:
                 module.reshard()
         return output
 
-    def _save_optimizer_and_scheduler(self, original: Callable[..., Any], folder: str) -> None:
-        with self._torchs_optimizer():
-            original(folder)
-
-    def _load_optimizer_and_scheduler(self, original: Callable[..., Any], folder: str) -> None:
-        with self._torchs_optimizer():
-            original(folder)
-
-    @contextlib.contextmanager
-    def _torchs_optimizer(self) -> Iterator[None]:
+    def _with_torchs_optimizer(self, original: Callable[..., Any], folder: str) -> None:
         """Take Everstep's optimizer out of accelerate's.
 
         torch.distributed.checkpoint steps an optimizer to create its state. That would make
         Everstep's optimizer join the job with half of the checkpoint loaded.
         """
         accelerated = self._trainer.optimizer
-        wrapper = accelerated.optimizer
-        accelerated.optimizer = wrapper.optimizer
-        try:
-            yield
-        finally:
-            accelerated.optimizer = wrapper
+        with replaced(accelerated, optimizer=accelerated.optimizer.optimizer):
+            original(folder)
 
     def _load_rng_state(self, original: Callable[..., Any], folder: str | None) -> None:
         """Load the file of this rank's real number, which `set_main` may have hidden."""
-        self._trainer.args.distributed_state = self._real_state
-        try:
+        with replaced(self._trainer.args, distributed_state=self._real_state):
             original(folder)
-        finally:
-            self._trainer.args.distributed_state = self._trainer_state

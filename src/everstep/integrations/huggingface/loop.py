@@ -164,11 +164,6 @@ class _WithoutEnd:
         return getattr(self.loader, name)
 
 
-@contextlib.contextmanager
-def replaced_function(name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+def replaced_function(name: str, replacement: Callable[..., Any]) -> contextlib.ExitStack:
     """Within the block, the Trainer calls `replacement(original, ...)` for the function `name`."""
-    undo = wrap_methods(importlib.import_module("transformers.trainer"), replacement, name)
-    try:
-        yield
-    finally:
-        undo()
+    return wrap_methods(importlib.import_module("transformers.trainer"), replacement, name)

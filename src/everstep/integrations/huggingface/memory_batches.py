@@ -15,6 +15,7 @@ import msgspec
 
 from everstep.integrations.memory.accumulation import StepSize
 from everstep.integrations.memory.steps import TrainerSteps
+from everstep.integrations.overrides import replaced
 from everstep.memory.resuming.schedule_resume import BatchAdaptation
 
 _OTHER_BATCH = (
@@ -96,8 +97,7 @@ class BatchConversion(BatchAdaptation):
             return
         size.log_change(self._steps.memory.agent, "gradient_accumulation_steps")
         trainer = self._trainer
-        undo.callback(setattr, trainer.args, "gradient_accumulation_steps", size.given_accumulation)
-        trainer.args.gradient_accumulation_steps = size.accumulation
+        undo.push(replaced(trainer.args, gradient_accumulation_steps=size.accumulation))
         if trainer.is_deepspeed_enabled:
             config = self._deepspeed_config()
             changes = {"gradient_accumulation_steps": size.accumulation}

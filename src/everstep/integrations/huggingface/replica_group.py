@@ -59,7 +59,7 @@ from everstep.integrations.huggingface.resume import (
     has_state,
 )
 from everstep.integrations.huggingface.stream import StreamLoader
-from everstep.integrations.overrides import override_methods
+from everstep.integrations.overrides import override_methods, replaced
 from everstep.integrations.replica_groups.schedule_watch import ends_with_schedule
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
@@ -259,7 +259,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if self._loader is None:
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
-            loader = self._undivided(original)
+            # This keeps accelerate from dividing the loader among the ranks.
+            with replaced(self._accelerator, prepare_data_loader=lambda loader, **_: loader):
+                loader = original()
             if self._exact is not None:
                 size = self._exact.global_batch_size
                 self._loader = ExactLoader(self.manager, loader, seed=seed, global_batch_size=size)
@@ -271,15 +273,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if self._beginning.checkpoint is not None:
                 self._loader.restore_position(self._beginning.checkpoint.position)
         return self._loader
-
-    def _undivided(self, make_loader: Callable[[], Any]) -> Any:
-        """Make the trainer's loader, and keep accelerate from dividing it among the ranks."""
-        prepare_data_loader = self._accelerator.prepare_data_loader
-        self._accelerator.prepare_data_loader = lambda loader, **_: loader
-        try:
-            return make_loader()
-        finally:
-            self._accelerator.prepare_data_loader = prepare_data_loader
 
     def _plan_of_job(self, plan: Plan, loader: ReplicaGroupLoader | StreamLoader) -> Plan:
         """Correct the trainer's plan, which counts only the processes that the trainer knows of."""
@@ -412,27 +405,22 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return condition if self._sharded is None else self._sharded.as_on_rank_0(condition)
 
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        """Let the trainer save.
-
-        With NaN or infinite weights, it saves and rotates in a subfolder.
-        """
+        """Let the trainer save. With NaN or infinite weights, it saves and rotates in a subfolder."""
         settings = self._trainer.args
         step = self._trainer.state.global_step
-        usual = settings.output_dir, settings.push_to_hub
         self._missing_step = None
+        changes: dict[str, object] = {}
         diverged = self._finite.diverged()
         if diverged if self._sharded is None else on_any_rank(bool(diverged), settings.device):
             self._missing_step = step
-            settings.output_dir = str(Path(settings.output_dir, NOT_FINITE))
-            settings.push_to_hub = False
-            warn_of_diverged(diverged, settings.output_dir)
-        try:
+            folder = str(Path(settings.output_dir, NOT_FINITE))
+            changes = {"output_dir": folder, "push_to_hub": False}
+            warn_of_diverged(diverged, folder)
+        with replaced(settings, **changes):
             self._write_or_leave_nothing(
                 Path(settings.output_dir, f"checkpoint-{step}"),
                 lambda: self._original_save_checkpoint(*args, **kwargs),
             )
-        finally:
-            settings.output_dir, settings.push_to_hub = usual
 
     def _write_or_leave_nothing(self, folder: Path, write: Callable[[], object]) -> None:
         """Call `write`, and delete a new checkpoint if that fails.

@@ -3,10 +3,11 @@
 Scripts import it from lightning/. It works with any strategy, and needs no replica groups.
 """
 
-import functools
+import contextlib
 from typing import Any
 
 from everstep.integrations.lightning.package import import_lightning
+from everstep.integrations.overrides import wrap_methods
 from everstep.monitor.client import RankMonitorClient
 
 # FaultToleranceCallback opens sections with these names.
@@ -38,7 +39,7 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
         self._calculates_timeouts = calculate_timeouts
         self._client = RankMonitorClient() if client is None else client
         self._open_sections: list[str] = []
-        self._original_save_checkpoint: Any = None
+        self._undo = contextlib.ExitStack()
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
         if stage != "fit":
@@ -46,10 +47,7 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
         self._client.init_workload_monitoring()
         self._start_section(SETUP)
         # Lightning has a hook before a checkpoint is written, but none after. So wrap the method.
-        self._original_save_checkpoint = trainer.save_checkpoint
-        trainer.save_checkpoint = functools.partial(
-            self._save_in_section, self._original_save_checkpoint
-        )
+        self._undo = wrap_methods(trainer, self._save_in_section, "save_checkpoint")
 
     def on_train_batch_start(self, *_: Any, **__: Any) -> None:
         self._end_section(SETUP)
@@ -68,17 +66,12 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
     def on_validation_end(self, *_: Any, **__: Any) -> None:
         self._end_section(VALIDATION)
 
-    def on_exception(
-        self,
-        trainer: Any,
-        pl_module: Any,  # noqa: ARG002
-        exception: BaseException,  # noqa: ARG002
-    ) -> None:
-        self._finish(trainer)
+    def on_exception(self, *_: Any, **__: Any) -> None:
+        self._finish()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
         if stage == "fit":
-            self._finish(trainer)
+            self._finish()
 
     def state_dict(self) -> dict[str, Any]:
         return self._client.state_dict() if self._calculates_timeouts else {}
@@ -110,10 +103,8 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
         if self._client.is_initialized:
             self._client.send_heartbeat()
 
-    def _finish(self, trainer: Any) -> None:
+    def _finish(self) -> None:
         """Stop watching. Lightning does not call a callback's `teardown` after an exception."""
-        if self._original_save_checkpoint is not None:
-            trainer.save_checkpoint = self._original_save_checkpoint
-            self._original_save_checkpoint = None
+        self._undo.close()
         self._open_sections.clear()
         self._client.shutdown_workload_monitoring()

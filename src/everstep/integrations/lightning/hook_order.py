@@ -9,9 +9,9 @@ The hooks are not called a second time, since they may do anything.
 import logging
 from typing import Any
 
+from everstep.integrations.lightning.package import has_own_hook
+
 _LOAD_HOOKS = ("load_state_dict", "on_load_checkpoint")
-# The hooks of these packages do not depend on the order, or stock.py completes their work.
-_KNOWN_PACKAGES = ("lightning", "pytorch_lightning", "torch", "everstep")
 _LOADS_LATE = (
     "%(name)s: a rejoining group calls %(load)s() after %(hook)s(), whereas a resume calls it "
     "before. State that only %(hook)s() applies is lost in that group. If there is any, also apply "
@@ -32,12 +32,7 @@ class HookOrder:
         """Name each callback, and the module, if it defines this hook and also loads state."""
         for owner in (*self._trainer.callbacks, self._trainer.lightning_module):
             name = type(owner).__qualname__
-            loads = [it for it in _LOAD_HOOKS if _is_custom(owner, it)]
-            if loads and _is_custom(owner, hook) and (name, hook) not in self._warned:
+            loads = [it for it in _LOAD_HOOKS if has_own_hook(owner, it)]
+            if loads and has_own_hook(owner, hook) and (name, hook) not in self._warned:
                 self._warned.add((name, hook))
                 log.warning(_LOADS_LATE, {"name": name, "load": loads[0], "hook": hook})
-
-
-def _is_custom(owner: object, hook: str) -> bool:
-    module = getattr(getattr(owner, hook), "__module__", None) or ""
-    return module.partition(".")[0] not in _KNOWN_PACKAGES

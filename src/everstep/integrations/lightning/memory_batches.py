@@ -16,6 +16,7 @@ from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.memory.accumulation import StepSize
 from everstep.integrations.memory.loader import Pass
 from everstep.integrations.memory.steps import PREFIX, TrainerSteps
+from everstep.integrations.overrides import replaced
 from everstep.memory.loaders.batching import batching_of
 from everstep.memory.loaders.reader_bookmark import OrderKind
 from everstep.memory.loaders.tracked_loader import untracked
@@ -112,15 +113,11 @@ class BatchConversion(BatchAdaptation):
     @contextlib.contextmanager
     def creating_optimizers(self) -> Iterator[None]:
         """Within the block, `estimated_stepping_batches` uses the accumulation that is to come."""
-        self._is_creating_optimizers = True
-        try:
+        with replaced(self, _is_creating_optimizers=True) as undo:
             self.note_loaders()
-            with contextlib.ExitStack() as stack:
-                if self._saved is not None and self._steps_schedulers():
-                    stack.enter_context(self.pace.estimating(lambda: self._coming_size().samples))
-                yield
-        finally:
-            self._is_creating_optimizers = False
+            if self._saved is not None and self._steps_schedulers():
+                undo.push(self.pace.estimating(lambda: self._coming_size().samples))
+            yield
 
     def note_loaders(self) -> None:
         """Call this when Lightning may have created the loaders, as it does for that estimate."""

@@ -5,6 +5,7 @@ start under Hydra, or with a logger's version. Here a job keeps its first folder
 the scores and the paths, but writes and deletes only in the folder that its own script names.
 """
 
+import contextlib
 import glob
 from collections.abc import Callable
 from typing import Any
@@ -24,8 +25,8 @@ class CheckpointFiles:
         self._steps = steps
         self._files = steps.files
 
-    def install(self) -> Callable[[], None]:
-        """Replace the callback's methods, and return a function that undoes this."""
+    def install(self) -> contextlib.ExitStack:
+        """Replace the callback's methods, until the result is closed."""
         return override_methods(self._callback, self.file_exists, self._should_remove_checkpoint)
 
     def adapted(self, saved: dict[str, Any]) -> dict[str, Any]:

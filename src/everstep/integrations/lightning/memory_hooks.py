@@ -7,23 +7,16 @@ from typing import Any
 import torch
 
 from everstep.core.error_kinds import ErrorKind, classify_error
+from everstep.integrations.lightning.package import has_own_hook
 from everstep.integrations.memory.steps import TrainerSteps
 from everstep.integrations.overrides import wrap_methods
 from everstep.memory.errors import HookFailed
 from everstep.state.contents.modules import module_adapter
 from everstep.state.optimizers import is_zero_redundancy
 
-# The hooks of Lightning's own classes save nothing that an in-memory checkpoint lacks.
-_LIBRARIES = ("lightning", "pytorch_lightning", "everstep")
 # A hook may add to these entries of Lightning's checkpoint too.
 _EXTENDED = ("state_dict", "callbacks")
 _HAS_RAISED = "a checkpoint hook of the script has raised {!r}"
-
-
-def has_own_hook(owner: object, hook: str) -> bool:
-    """Return whether the script, or a library other than Lightning, has defined this hook."""
-    module = getattr(getattr(owner, hook, None), "__module__", None)
-    return module is not None and module.partition(".")[0] not in _LIBRARIES
 
 
 class HookState:
@@ -86,7 +79,7 @@ class HookState:
             replacements.append((trainer.datamodule, "state_dict", _nothing))
         with contextlib.ExitStack() as undo:
             for owner, name, replacement in replacements:
-                undo.callback(wrap_methods(owner, replacement, name))
+                undo.push(wrap_methods(owner, replacement, name))
             checkpoint: dict[str, Any] = connector.dump_checkpoint(weights_only=False)
         return checkpoint
 

@@ -7,12 +7,13 @@ And the schedulers advance by as many steps as the same samples would have taken
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from everstep.core.memory.messages import LogOnce
+from everstep.integrations.overrides import replaced
 from everstep.memory.nodes.agent_client import AgentClient
 
 _ESTIMATE = "estimated_stepping_batches"
@@ -41,12 +42,10 @@ class SchedulePace:
         # The schedulers count steps of another global batch than the present one.
         self.is_converted = False
 
-    @contextlib.contextmanager
-    def estimating(self, global_batch: Callable[[], int]) -> Iterator[None]:
+    def estimating(self, global_batch: Callable[[], int]) -> contextlib.ExitStack:
         """Replace the estimate within the block. It is a property, so only the class can hold it."""
         kind = type(self._trainer)
         original = getattr(kind, _ESTIMATE)
-        is_inherited = _ESTIMATE not in vars(kind)
 
         def estimate(trainer: Any) -> Any:
             # This also creates the loaders.
@@ -58,14 +57,7 @@ class SchedulePace:
             self._agent.tell(LogOnce(_SAME_FRACTION))
             return saved.steps_per_epoch * max(trainer.max_epochs, 1)
 
-        setattr(kind, _ESTIMATE, property(estimate))
-        try:
-            yield
-        finally:
-            if is_inherited:
-                delattr(kind, _ESTIMATE)
-            else:
-                setattr(kind, _ESTIMATE, original)
+        return replaced(kind, **{_ESTIMATE: property(estimate)})
 
     def note_size(self, samples: int, accumulation: int) -> None:
         """Call this once the global batch and the accumulation are final."""

@@ -4,15 +4,14 @@ Each class gives one of them `state_dict()` and `load_state_dict()`.
 """
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 
 from everstep.integrations.lightning import memory_batches
 from everstep.integrations.lightning.memory_files import CheckpointFiles
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.memory.steps import TrainerSteps
-
-Original = Callable[..., Any]
+from everstep.integrations.overrides import Original
 
 _OF_LOGGER_CONNECTOR = (
     "_callback_metrics",

@@ -22,3 +22,9 @@ def import_lightning(name: str = "") -> Any:
         "everstep.integrations.lightning needs Lightning: "
         "pip install lightning, or pytorch-lightning"
     )
+
+
+def has_own_hook(owner: object, hook: str) -> bool:
+    """Return whether the script, or a library that the integration does not know, defines this hook."""
+    module = getattr(getattr(owner, hook, None), "__module__", None) or "torch"
+    return module.partition(".")[0] not in ("lightning", "pytorch_lightning", "torch", "everstep")

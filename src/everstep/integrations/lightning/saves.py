@@ -19,12 +19,9 @@ import fsspec  # type: ignore[import-untyped]
 from everstep.errors import ConfigError
 from everstep.integrations.lightning.package import import_lightning
 from everstep.integrations.lightning.stock import callbacks_of
-from everstep.integrations.overrides import override_methods
+from everstep.integrations.overrides import override_methods, replaced
 from everstep.integrations.replica_groups.trainer import NOT_FINITE, FiniteWeights, warn_of_diverged
-from everstep.integrations.replica_groups.trainer_saves import (
-    Outcome,
-    TrainerSaves,
-)
+from everstep.integrations.replica_groups.trainer_saves import Outcome, TrainerSaves
 from everstep.replica_groups.manager import Manager
 from everstep.replica_groups.whole_files import replace_when_complete
 from everstep.storage.damaged_files import is_damaged_zip, storage_error_in
@@ -60,8 +57,8 @@ class LightningSaves(TrainerSaves):
         if outcome is Outcome.REFUSED and self._is_in_callback:
             raise NotSaved
 
-    def guard(self, callback: Any, share: Callable[[Outcome], object]) -> Callable[[], None]:
-        """Keep this ModelCheckpoint's files and attributes right. Return a function to undo that.
+    def guard(self, callback: Any, share: Callable[[Outcome], object]) -> contextlib.ExitStack:
+        """Keep this ModelCheckpoint's files and attributes right, until the result is closed.
 
         `share` passes a refusal on to the other groups, in place of an answer that they wait for.
         """
@@ -107,15 +104,12 @@ class LightningSaves(TrainerSaves):
         if self._save_if_diverged(callback):
             return
         attributes = vars(callback) | {"best_k_models": copy.copy(callback.best_k_models)}
-        was_in_callback = self._is_in_callback
-        self._is_in_callback = True
         try:
-            save()
+            with replaced(self, _is_in_callback=True):
+                save()
         except NotSaved:
             vars(callback).update(attributes)
             self._refused_at[id(callback)] = self._trainer.global_step
-        finally:
-            self._is_in_callback = was_in_callback
 
     def _save_if_diverged(self, callback: Any) -> bool:
         """Return whether the weights have diverged, and if so save them as NOT_FINITE."""
@@ -144,12 +138,8 @@ class LightningSaves(TrainerSaves):
             self._refused_at.pop(id(callback), None)
             # With no file to link to, `save_last="link"` writes one.
             callback._last_checkpoint_saved = ""
-            saves_weights_only = callback.save_weights_only
-            callback.save_weights_only = False
-            try:
+            with replaced(callback, save_weights_only=False):
                 callback._save_last_checkpoint(trainer, callback._monitor_candidates(trainer))
-            finally:
-                callback.save_weights_only = saves_weights_only
 
 
 def write_then_replace(write: Callable[[str], object], path: object, checkpoint_io: object) -> None:

@@ -18,7 +18,7 @@ This file has the strategy. The other files of this folder have:
     loggers    how a new main process continues the logs
     stock      what some of Lightning's own callbacks need besides
 
-FaultToleranceCallback is independent of the strategy, and is in ../lightning_callback.py.
+FaultToleranceCallback is independent of the strategy, and is in callback.py.
 """
 
 import contextlib
@@ -124,8 +124,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._module: DistributedDataParallel | None = None
         self._saves: LightningSaves | None = None
         self._state: TrainerState | None = None
-        # These take back our changes to the Trainer and its callbacks, which may be used again.
-        self._undos: list[Callable[[], None]] = []
+        # This takes back our changes to the Trainer and its callbacks, which may be used again.
+        self._undo = contextlib.ExitStack()
         self._loader: ReplicaGroupLoader | None = None
         # How many parameter groups each optimizer had when it was made.
         self._first_groups: list[int] = []
@@ -246,27 +246,22 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._saves is not None
         fit_loop = trainer.fit_loop
         epoch_loop = fit_loop.epoch_loop
-        self._undos += [
-            wrap_methods(fit_loop, self._run_as_member, "run"),
-            wrap_methods(fit_loop, self._begin_epoch, "on_advance_start"),
-            wrap_methods(fit_loop, self._end_epoch, "on_advance_end"),
-            wrap_methods(epoch_loop, self._reset_epoch, "reset"),
-            wrap_methods(epoch_loop, self._step_schedulers, "update_lr_schedulers"),
-            wrap_methods(epoch_loop, self._with_shared_metrics, "_get_monitor_value"),
-            wrap_methods(trainer._logger_connector, self._end_validation, "log_eval_end_metrics"),
-        ]
+        push = self._undo.push
+        push(wrap_methods(fit_loop, self._run_as_member, "run"))
+        push(wrap_methods(fit_loop, self._begin_epoch, "on_advance_start"))
+        push(wrap_methods(fit_loop, self._end_epoch, "on_advance_end"))
+        push(wrap_methods(epoch_loop, self._reset_epoch, "reset"))
+        push(wrap_methods(epoch_loop, self._step_schedulers, "update_lr_schedulers"))
+        push(wrap_methods(epoch_loop, self._with_shared_metrics, "_get_monitor_value"))
+        push(wrap_methods(trainer._logger_connector, self._end_validation, "log_eval_end_metrics"))
         # This is not undone, since the loggers still write after `teardown`.
         for logger in trainer.loggers:
             guard_logger(logger)
         for callback in stock.callbacks_of(trainer, "ModelCheckpoint"):
-            self._undos += [
-                self._saves.guard(callback, share=self._first_groups_answer),
-                wrap_methods(callback, self._with_shared_metrics, "_monitor_candidates"),
-            ]
-        self._undos += [
-            wrap_methods(callback, self._with_shared_metrics, "_run_early_stopping_check")
-            for callback in stock.callbacks_of(trainer, "EarlyStopping")
-        ]
+            push(self._saves.guard(callback, share=self._first_groups_answer))
+            push(wrap_methods(callback, self._with_shared_metrics, "_monitor_candidates"))
+        for callback in stock.callbacks_of(trainer, "EarlyStopping"):
+            push(wrap_methods(callback, self._with_shared_metrics, "_run_early_stopping_check"))
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
         """Read a checkpoint. If `last.ckpt` is truncated, `fit` reads an earlier checkpoint."""
@@ -308,9 +303,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if not dist.is_initialized():
             # The agent's RANK and WORLD_SIZE cover this replica group.
             dist.init_process_group("nccl")
-            self._undos.append(dist.destroy_process_group)
+            self._undo.callback(dist.destroy_process_group)
         # After `fit`, each process tests and predicts by itself.
-        self._undos.append(functools.partial(self._layer_sync.revert, model))
+        self._undo.callback(self._layer_sync.revert, model)
         synced: torch.nn.Module = self._layer_sync.apply(model)
         return synced
 
@@ -652,8 +647,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                 manager.__exit__(None, self._error, None)
         finally:
             self._saves = self._state = None
-            while self._undos:
-                self._undos.pop()()
+            self._undo.close()
         super().teardown()
         if saves is not None and self._is_last_writer:
             saves.report_last()

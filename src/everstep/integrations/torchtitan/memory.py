@@ -2,8 +2,6 @@
 
 `checkpoint_in_memory(config)` replaces methods of the trainer, so that a TrainerSteps can save or
 resume when a step reads its first batch.
-
-The Trainer of release 0.3 holds all objects itself. Since 0.4 they belong to its `engine`.
 """
 
 import contextlib
@@ -12,7 +10,7 @@ import importlib
 import itertools
 import sys
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Unpack
 
 import torch
@@ -21,11 +19,10 @@ from everstep.errors import ConfigError
 from everstep.integrations.memory.loader import Pass
 from everstep.integrations.memory.named_checkpoint import Named
 from everstep.integrations.memory.steps import Arguments, Ending, TrainerSteps
-from everstep.integrations.overrides import override_methods, wrap_methods
+from everstep.integrations.overrides import Original, override_methods, replaced, wrap_methods
+from everstep.integrations.torchtitan.parts import Parts
 from everstep.integrations.versions import require
 from everstep.memory.options import SavingOptions
-
-Original = Callable[..., Any]
 
 # These entries of `checkpointer.states` are found without it, since disk checkpoints may be off.
 _STANDARD_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
@@ -76,7 +73,7 @@ def checkpoint_in_memory(
 
         def train(self) -> None:
             with contextlib.ExitStack() as undo:
-                steps = TrainerSteps.open(arguments, _named_by(self))
+                steps = TrainerSteps.open(arguments, _named_by(Parts(self)))
                 if steps is not None:
                     undo.callback(steps.close)
                     _Training(self, steps, undo).install()
@@ -94,24 +91,11 @@ def _generator_of(trainer: Any) -> str:
     return "microbatch_generator" if hasattr(trainer, "engine_cls") else "batch_generator"
 
 
-def _checkpointer_of(trainer: Any) -> Any:
-    """Return what writes the trainer's checkpoints on disk, or None if those are off."""
-    checkpointer = getattr(getattr(trainer, "engine", trainer), "checkpointer", None)
-    return checkpointer if getattr(checkpointer, "enable", True) else None
-
-
-def _states_of(trainer: Any) -> dict[str, Any]:
-    """Return the objects of the trainer's checkpoints on disk, or none if those are off."""
-    return getattr(_checkpointer_of(trainer), "states", {})
-
-
-def _named_by(trainer: Any) -> Named | None:
+def _named_by(parts: Parts) -> Named | None:
     """Return the checkpoint that `load_step` names, or else the latest, if there is one."""
-    if (checkpointer := _checkpointer_of(trainer)) is None:
+    checkpointer, config = parts.checkpointer, parts.checkpoint_config
+    if checkpointer is None:
         return None
-    config = (
-        trainer.config.checkpointer if hasattr(trainer, "engine") else trainer.config.checkpoint
-    )
     is_latest = config.load_step < 0
     # Only rank 0 compares the steps, so the others need not list the folder.
     is_listing = is_latest and torch.distributed.get_rank() == 0
@@ -126,6 +110,9 @@ class _Training:
     def __init__(self, trainer: Any, steps: TrainerSteps, undo: contextlib.ExitStack) -> None:
         self._trainer = trainer
         self._engine: Any = getattr(trainer, "engine", None)
+        self._parts = Parts(trainer)
+        # These are the objects of the trainer's checkpoints on disk, if those are on.
+        self._states: dict[str, Any] = getattr(self._parts.checkpointer, "states", {})
         self._steps = steps
         self._undo = undo
         self._passes: list[Pass] = []
@@ -142,21 +129,21 @@ class _Training:
             accumulation, rest = divmod(target.passes[0].index, max(target.trainer_step, 1))
             self._steps.derive_cursor(0 if rest else accumulation)
         if self._engine is None:
-            undo.callback(wrap_methods(trainer.checkpointer, self._load, "load"))
+            undo.push(wrap_methods(trainer.checkpointer, self._load, "load"))
         else:
-            undo.callback(wrap_methods(self._engine, self._load, "load_checkpoint"))
-        undo.callback(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
-        undo.callback(override_methods(trainer, self.train_step, self.should_continue_training))
-        undo.callback(wrap_methods(self._optim().optimizers, self._update, "step"))
+            undo.push(wrap_methods(self._engine, self._load, "load_checkpoint"))
+        undo.push(wrap_methods(trainer, self._open_loader, _generator_of(trainer)))
+        undo.push(override_methods(trainer, self.train_step, self.should_continue_training))
+        undo.push(wrap_methods(self._parts.optim.optimizers, self._update, "step"))
         metrics = trainer.metrics_processor
         if self._logs_later:
             logger = types.SimpleNamespace(log=self._log_metrics, close=lambda: None)
             metrics.loggers.append(logger)
             undo.callback(metrics.loggers.remove, logger)
         else:
-            undo.callback(wrap_methods(metrics, self._log, "log"))
-        if (checkpointer := _checkpointer_of(trainer)) is not None:
-            undo.callback(wrap_methods(checkpointer, self._save, "save"))
+            undo.push(wrap_methods(metrics, self._log, "log"))
+        if self._parts.checkpointer is not None:
+            undo.push(wrap_methods(self._parts.checkpointer, self._save, "save"))
 
     def _update(self, original: Original, *args: Any, **kwargs: Any) -> Any:
         """Refuse to train in a loop that bypasses `train_step`, since nothing would be saved."""
@@ -182,7 +169,7 @@ class _Training:
 
     def _note_loss(self, loss: float) -> None:
         # In a pipeline, only the last stage has the loss.
-        if getattr(self._engine or self._trainer, "pp_has_last_stage", True):
+        if getattr(self._parts.holder, "pp_has_last_stage", True):
             self._steps.training.note_loss(float(loss))
 
     def _load(self, original: Original, *args: Any, **kwargs: Any) -> bool:
@@ -200,15 +187,8 @@ class _Training:
             )
         return has_loaded
 
-    def _optim(self) -> Any:
-        """Return the object that has the optimizers and the schedulers."""
-        return self._engine.optim if self._engine else self._trainer
-
     def _objects(self) -> dict[str, object]:
-        holder = self._engine or self._trainer
-        optim = self._optim()
-        trainer = self._trainer
-        states = _states_of(trainer)
+        trainer, holder, optim = self._trainer, self._parts.holder, self._parts.optim
         stock = importlib.import_module("torchtitan.trainer").Trainer
         has_own_state = getattr(type(trainer), "state_dict", None) is not getattr(
             stock, "state_dict", None
@@ -227,7 +207,7 @@ class _Training:
                 state_dict=holder.state_dict, load_state_dict=holder.load_state_dict
             ),
             "subclass": trainer if has_own_state and trainer is not holder else None,
-            **{name: it for name, it in states.items() if name not in _STANDARD_STATES},
+            **{name: it for name, it in self._states.items() if name not in _STANDARD_STATES},
         }
 
     def _open_loader(self, original: Original, loader: Any) -> Any:
@@ -245,10 +225,9 @@ class _Training:
         if pickling is None or type(loader).state_dict is not pickling.state_dict:
             return
         own = {name: getattr(loader, name) for name in ("state_dict", "load_state_dict")}
-        _states_of(self._trainer)["dataloader"] = types.SimpleNamespace(**own)
-        for name in own:
-            setattr(loader, name, getattr(super(pickling, loader), name))
-            self._undo.callback(delattr, loader, name)
+        self._states["dataloader"] = types.SimpleNamespace(**own)
+        plain = {name: getattr(super(pickling, loader), name) for name in own}
+        self._undo.push(replaced(loader, **plain))
 
     def train_step(self, original: Original, batches: Iterator[Any]) -> Any:
         if not self._has_begun or not self._passes:

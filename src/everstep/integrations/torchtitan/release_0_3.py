@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from everstep.integrations.overrides import wrap_methods
 from everstep.integrations.torchtitan.trainer import NOT_SET, ReplicaGroupTrainer
 
 EXAMPLE_MODULE = "llama3"
@@ -39,32 +40,15 @@ class Trainer(ReplicaGroupTrainer):
         super().__init__(config)
         # The number of tokens in the current step, averaged over the groups.
         self._mean_tokens = torch.zeros((), device="cpu")
-        self._original_load: Callable[[int], object] = self.checkpointer.load
-        self.checkpointer.load = self._join_once
-
-    @property
-    def _holder(self) -> Any:
-        return self
-
-    @property
-    def _optim(self) -> Any:
-        return self
-
-    @property
-    def _checkpointer(self) -> Any:
-        return self.checkpointer if self.config.checkpoint.enable else None
-
-    @property
-    def _checkpoint_config(self) -> Any:
-        return self.config.checkpoint
+        self._undo_load = wrap_methods(self.checkpointer, self._join_once, "load")
 
     def _set_steps_made(self, steps: int) -> None:
         self.step = steps
 
-    def _join_once(self, step: int = NOT_SET) -> None:
+    def _join_once(self, load: Callable[[int], object], step: int = NOT_SET) -> None:
         """Take the place of the trainer's call of `checkpointer.load`, and of no later one."""
-        self.checkpointer.load = self._original_load
-        self._join(lambda: self._original_load(step))
+        self._undo_load.close()
+        self._join(lambda: load(step))
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Make steps until the job has really reached `self.step`.

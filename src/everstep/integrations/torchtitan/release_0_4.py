@@ -54,28 +54,12 @@ class Trainer(ReplicaGroupTrainer):
                 wrap_methods(self.engine, self._make_pass, "_non_pp_forward_backward_microbatch")
         # The weights' moving average is part of the job's state. The trainer gets a stand-in for
         # it, whose `step` ignores aborted steps.
-        if (average := self._optim.ema) is not None:
+        if (average := self._parts.optim.ema) is not None:
             self._manager.register_state_dict_fn("ema", average.load_state_dict, average.state_dict)
-            self._optim.ema = types.SimpleNamespace(step=self._if_step_counts(average.step))
-
-    @property
-    def _holder(self) -> Any:
-        return self.engine
-
-    @property
-    def _optim(self) -> Any:
-        return self.engine.optim
-
-    @property
-    def _checkpointer(self) -> Any:
-        return getattr(self.engine, "checkpointer", None)
-
-    @property
-    def _checkpoint_config(self) -> Any:
-        return self.config.checkpointer
+            self._parts.optim.ema = types.SimpleNamespace(step=self._if_step_counts(average.step))
 
     def _set_steps_made(self, steps: int) -> None:
-        self._holder.num_completed_steps = steps
+        self._parts.holder.num_completed_steps = steps
 
     def _if_step_counts(self, update: Callable[[int], None]) -> Callable[[int], None]:
         """Keep an aborted step out of the weights' moving average (EMA)."""

@@ -64,7 +64,7 @@ class Trainer(release_0_4.Trainer):
     def newest(self) -> int | None:
         """Return the job's last step if it has exported its model, since it has then finished."""
         checkpointer = self._checkpointer
-        if checkpointer is not None and self._checkpoint_config.load_step < 0:
+        if checkpointer is not None and self._parts.checkpoint_config.load_step < 0:
             steps = int(self.config.training.steps)
             if checkpointer._is_valid_checkpoint(checkpointer._create_last_step_id(steps)):
                 return steps // self._steps_per_commit

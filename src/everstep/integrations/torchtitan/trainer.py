@@ -5,9 +5,8 @@ several groups need: it averages the gradients, picks the group's part of the da
 steps, and registers the state that a joining group fetches. Only the *first group*, which has the
 job's main rank, writes checkpoints, and logs to TensorBoard or W&B.
 
-The releases of torchtitan keep their parts in different places, and name their settings
-differently. Each has a file, such as release_0_3.py, which derives a class from the one here and
-adds those details.
+The releases of torchtitan make a step differently. Each has a file, such as release_0_3.py, which
+derives a class from the one here and adds those details.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
@@ -25,6 +24,7 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
+from everstep.integrations.overrides import replaced
 from everstep.integrations.replica_groups.trainer import (
     NOT_FINITE,
     FiniteWeights,
@@ -32,6 +32,7 @@ from everstep.integrations.replica_groups.trainer import (
     warn_of_diverged,
 )
 from everstep.integrations.torchtitan.data import ShardedData
+from everstep.integrations.torchtitan.parts import Parts
 from everstep.replica_groups.ddp import DistributedDataParallel
 from everstep.replica_groups.diloco import DiLoCo, nesterov, plain_average
 from everstep.replica_groups.engine.api import Trait
@@ -90,6 +91,8 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
                 profiler=_ConfigWithBuild(config.profiler, self._build_profiler),
             )
         )
+        self._parts = Parts(self)
+        self._checkpointer = self._parts.checkpointer
         self._diloco = self._set_up_diloco(config) if config.semi_sync_method else None
         # How many of the trainer's steps make up one step of the Manager.
         self._steps_per_commit = self._diloco.interval if self._diloco else 1
@@ -99,34 +102,13 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
         # the base class Checkpoints. They count steps as the Manager does.
         engine_of(manager).set_checkpoints(self)
         # A joiner fetches the trainer's counters, too.
-        manager.register("trainer", self._holder)
+        manager.register("trainer", self._parts.holder)
         if self._checkpointer is not None:
             self._original_save = self._checkpointer.save
             self._checkpointer.save = self._write_if_first
             self._finite = FiniteWeights()
-            for part in self._holder.model_parts:
+            for part in self._parts.holder.model_parts:
                 self._finite.watch(part)
-
-    # ---- where a release keeps its parts
-
-    @property
-    def _holder(self) -> Any:
-        """The object with the `model_parts`, whose `state_dict` has the trainer's counters."""
-        raise NotImplementedError
-
-    @property
-    def _optim(self) -> Any:
-        """The object with the `optimizers` and the `lr_schedulers`."""
-        raise NotImplementedError
-
-    @property
-    def _checkpointer(self) -> Any:
-        """torchtitan's checkpointer, or None if the configuration asks for no checkpoints."""
-        raise NotImplementedError
-
-    @property
-    def _checkpoint_config(self) -> Any:
-        raise NotImplementedError
 
     def _set_steps_made(self, steps: int) -> None:
         raise NotImplementedError
@@ -148,9 +130,9 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
     def _average_gradients(self) -> None:
         self._wrapped_parts = [
             self._wrap_part(part, f"model.{number}")
-            for number, part in enumerate(self._holder.model_parts)
+            for number, part in enumerate(self._parts.holder.model_parts)
         ]
-        optim = self._optim
+        optim = self._parts.optim
         schedulers = optim.lr_schedulers
         optim.optimizers = Optimizer(self._manager, optim.optimizers, schedulers=[schedulers])
         # Our optimizer advances the schedules when a step commits, so the trainer must not.
@@ -174,15 +156,15 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
 
     def _set_up_diloco(self, config: Any) -> DiLoCo:
         """Set up DiLoCo or LocalSGD, where each group trains alone between two averages."""
-        optim = self._optim
-        submodule = self._holder.model_parts[0].get_submodule
+        optim = self._parts.optim
+        submodule = self._parts.holder.model_parts[0].get_submodule
         named_fragments = [
             torch.nn.ModuleList(map(submodule, names))
             for names in config.module_fqns_per_model_fragment
         ]
         diloco = DiLoCo(
             self._manager,
-            torch.nn.ModuleList(self._holder.model_parts),
+            torch.nn.ModuleList(self._parts.holder.model_parts),
             optim.optimizers,
             sync_every=config.sync_steps,
             outer_optimizer=nesterov if config.semi_sync_method == "diloco" else plain_average,
@@ -191,7 +173,9 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
             alpha=config.fragment_update_alpha,
             should_quantize=config.should_quantize,
         )
-        checkpoint_interval = 0 if self._checkpointer is None else self._checkpoint_config.interval
+        checkpoint_interval = (
+            0 if self._checkpointer is None else self._parts.checkpoint_config.interval
+        )
         if config.training.steps % diloco.interval or checkpoint_interval % diloco.interval:
             raise ConfigError(
                 f"the groups average after every {diloco.interval} steps: "
@@ -271,7 +255,7 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
         if average is not None and not average.committed:
             # The average has aborted, so `train_step` repeats the steps since the last committed
             # average. Rewind the schedulers by as many steps.
-            schedulers = self._optim.lr_schedulers
+            schedulers = self._parts.optim.lr_schedulers
             scheduler_steps = schedulers.state_dict()["last_epoch"]
             schedulers.load_state_dict({"last_epoch": scheduler_steps - self._steps_per_commit})
 
@@ -310,7 +294,7 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
         """Return the trainer's step to resume from, or a negative number if there is none."""
         if self._checkpointer is None:
             return NOT_SET
-        requested_step = self._checkpoint_config.load_step
+        requested_step = self._parts.checkpoint_config.load_step
         return int(self._checkpointer._find_load_step() if requested_step < 0 else requested_step)
 
     def newest(self) -> int | None:
@@ -339,17 +323,14 @@ class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyp
 
     def _write_if_due(self, curr_step: int, last_step: bool) -> bool:
         """Let the trainer save. With NaN or infinite weights, it saves and purges in a subfolder."""
-        checkpointer = self._checkpointer
-        folder = checkpointer.folder
-        if checkpointer._should_save(curr_step, last_step):
+        folder = self._checkpointer.folder
+        if self._checkpointer._should_save(curr_step, last_step):
             diverged = self._finite.diverged()
-            if on_any_rank(bool(diverged), self._holder.device):
-                checkpointer.folder = f"{folder}/{NOT_FINITE}"
-                warn_of_diverged(diverged, checkpointer.folder)
-        try:
+            if on_any_rank(bool(diverged), self._parts.holder.device):
+                folder = f"{folder}/{NOT_FINITE}"
+                warn_of_diverged(diverged, folder)
+        with replaced(self._checkpointer, folder=folder):
             has_written = bool(self._original_save(curr_step, last_step))
-        finally:
-            checkpointer.folder = folder
         if has_written:
             self._saved_step = curr_step
         return has_written
