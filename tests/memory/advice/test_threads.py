@@ -50,14 +50,45 @@ HEALTHY = {
     "the loop waits for the read, and a thread counts": loop(
         """
             x = pool.submit(stream.next_batch).result()
-            pool.submit(objects["meter"].add, x)
+            pool.submit(objects["meter"].tick)
         """,
         setup="""
             class Counting(Meter):
-                def add(self, batch):
-                    super().add(batch)
+                def tick(self):
+                    self.count += 1
                     return self.count
             objects["meter"] = Counting()
+        """,
+    ),
+    "a thread normalizes": loop(
+        """
+            x = stream.next_batch()
+            pool.submit(objects["normalizer"].apply, x)
+        """,
+        setup="""
+            class Normalizer(Meter):
+                def apply(self, batch):
+                    self.add(batch)
+                    return batch / self.total
+            objects["normalizer"] = Normalizer()
+        """,
+    ),
+    "a thread samples from a buffer that another fills": loop(
+        """
+            x = stream.next_batch()
+            pool.submit(buffer.sample)
+        """,
+        setup="""
+            class Buffer(Meter):
+                def sample(self):
+                    time.sleep(0.02)
+                    return DATA[:BATCH]
+            def act():
+                while True:
+                    buffer.add(DATA)
+                    time.sleep(0.001)
+            objects["buffer"] = buffer = Buffer()
+            threading.Thread(target=act, daemon=True).start()
         """,
     ),
     "asyncio waits for the read": loop("x = asyncio.run(asyncio.to_thread(stream.next_batch))"),

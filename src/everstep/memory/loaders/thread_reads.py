@@ -32,6 +32,7 @@ READ_S = 2.0
 IDLE_S = 0.5
 POLL_S = 0.01
 
+_ARRAYS = (torch.Tensor, numpy.ndarray)
 _ITERATING = ("__iter__", "__next__")
 # A thread whose innermost frame is in one of these modules waits for another thread.
 _WAITING = ("threading", "selectors")
@@ -67,25 +68,33 @@ class ThreadReads(contextlib.ExitStack):
         self._held: _Call | None = None
 
     def watch(self) -> None:
-        self.callback(self._methods.clear)
+        # The listeners outlive this, and must not keep the objects alive.
+        self.callback(self._objects.clear)
         for name, owner in self._objects.items():
             attributes = getattr(owner, "__dict__", {}).values()
             for it in (owner, *(it for it in attributes if isinstance(it, Iterator))):
                 self._names[id(it)] = name
-                for key, method in inspect.getmembers_static(type(it), inspect.isfunction):
-                    self._methods.add(inspect.unwrap(method).__code__)
-                    if key in _ITERATING or not key.startswith("_"):
-                        self.callback(listen(method, self._hold, self._note_result))
+                for key, wrapper in inspect.getmembers_static(type(it), inspect.isfunction):
+                    if inspect.isfunction(method := inspect.unwrap(wrapper)):
+                        self._methods.add(method.__code__)
+                        # A method that needs arguments may transform data, as a normalizer does.
+                        needed = method.__code__.co_argcount - len(method.__defaults__ or ())
+                        if key in _ITERATING or (needed == 1 and not key.startswith("_")):
+                            self.callback(listen(method, self._hold, self._note_result))
 
     def why_ahead(self, restored: Collection[object]) -> str:
         """After a step, say which position is ahead, or return "". Readers restore the `restored`."""
-        if self._methods and self._held is None and has_other_threads():
+        is_watching = self._methods and self._objects
+        if is_watching and self._held is None and has_other_threads():
             time.sleep(PAUSE_S)
-        if (call := self._held) is None:
+        if not is_watching or (call := self._held) is None:
             return ""
         owner = self._objects[call.name]
         is_checked = not call.may_run.is_set() and not any(owner is it for it in restored)
         before = saved_integers(owner) if is_checked else {}
+        # Further threads may change the object, as the actors change a replay buffer.
+        time.sleep(PAUSE_S)
+        is_checked = is_checked and saved_integers(owner) == before
         call.may_run.set()
         is_read = is_checked and call.has_returned.wait(READ_S) and call.has_given_batch
         self._held = None
@@ -100,7 +109,7 @@ class ThreadReads(contextlib.ExitStack):
         self._held = call = calls[0]
         began_at = busy_at = time.monotonic()
         cpu_s = 0.0
-        while not call.may_run.wait(POLL_S) and self._methods:
+        while not call.may_run.wait(POLL_S) and self._objects:
             now = time.monotonic()
             frame = sys._current_frames().get(self._training_thread)
             if frame is None or now > began_at + HOLD_S:
@@ -119,16 +128,13 @@ class ThreadReads(contextlib.ExitStack):
         call = self._held
         # The callers of this are `listen`'s callback, and then the method.
         if call is not None and call.frame is sys._getframe(2):
-            has_data = (
-                isinstance(it, torch.Tensor | numpy.ndarray) for _, it in trees.walk(result)
-            )
-            call.has_given_batch = call.frame.f_code.co_name in _ITERATING or any(has_data)
+            has_data = any(isinstance(it, _ARRAYS) for _, it in trees.walk(result))
+            call.has_given_batch = has_data or call.frame.f_code.co_name in _ITERATING
             call.has_returned.set()
 
     def _calls(self) -> list[_Call]:
         """Return the calls of the objects' methods that this thread is within."""
-        frames = (
-            it for it, _ in traceback.walk_stack(sys._getframe()) if it.f_code in self._methods
-        )
+        stack = traceback.walk_stack(sys._getframe())
+        frames = (it for it, _ in stack if it.f_code in self._methods)
         by_owner = ((id(next(iter(it.f_locals.values()), None)), it) for it in frames)
         return [_Call(self._names[owner], it) for owner, it in by_owner if owner in self._names]
