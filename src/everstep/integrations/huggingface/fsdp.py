@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from everstep.core.commands import everstep_command
@@ -93,12 +92,6 @@ class ShardedRanks:
         if real.process_index == 0:
             self._trainer_state.process_index = 0 if is_main else real.num_processes
         self._trainer_state.local_process_index = 0 if is_main else 1
-
-    def as_on_rank_0(self, condition: bool) -> bool:
-        """Return rank 0's `condition`. All ranks of the group call this together."""
-        flag = torch.tensor([int(condition)], device=self._trainer.args.device)
-        dist.broadcast(flag, src=0)
-        return bool(flag)
 
     def save_together(self, save: Callable[[], object]) -> None:
         """Let the trainer save. If the storage refuses any rank, this raises on all of them.

@@ -47,6 +47,9 @@ class Progress:
         self._steps = steps
         is_trl = any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__)
         self.names = (*_COUNTERS, *(_TRL_STATE if is_trl else ()))
+        # TRL's BEMACallback has no state of its own, so its tensors are saved here.
+        kind = getattr(sys.modules.get("trl.trainer.callbacks"), "BEMACallback", ())
+        self.averaging = [it for it in trainer.callback_handler.callbacks if isinstance(it, kind)]
         # This is the Trainer's sum of the losses since it last logged them.
         self.unlogged_loss = torch.zeros((), device=trainer.args.device)
 
@@ -76,10 +79,9 @@ class Progress:
         self._locate_best()
 
     def _averages(self) -> dict[str, torch.Tensor]:
-        """Return the tensors of TRL's BEMACallback, which has no state of its own."""
         return {
             f"{at}.{name}.{kind}": tensor.detach()
-            for at, it in enumerate(filter(is_bema, self._trainer.callback_handler.callbacks))
+            for at, it in enumerate(self.averaging)
             for name, *own in zip(it.param_names, it.theta0_params, it.ema_params, strict=True)
             for kind, tensor in enumerate([*own, it.running_model.get_parameter(name)])
         }
@@ -113,12 +115,6 @@ class Exported:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, value in state.items():
             setattr(self._callback, name, value)
-
-
-def is_bema(callback: object) -> bool:
-    return isinstance(
-        callback, getattr(sys.modules.get("trl.trainer.callbacks"), "BEMACallback", ())
-    )
 
 
 def _as_json(value: Any) -> object:

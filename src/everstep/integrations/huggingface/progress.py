@@ -33,9 +33,7 @@ def progress_of(trainer: Any) -> Mapping[str, object]:
 
 def load_progress(trainer: Any, state: dict[str, Any]) -> None:
     """Load `state`, which is what `progress_of` has returned in another group."""
-    trainer_state_fields = json.loads(state["state"])
-    for name, value in trainer_state_fields.items():
-        setattr(trainer.state, name, value)
+    vars(trainer.state).update(json.loads(state["state"]))
     load_callbacks(trainer, json.loads(state["callbacks"]))
 
 

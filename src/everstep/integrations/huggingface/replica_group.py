@@ -402,7 +402,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def _as_on_rank_0(self, condition: bool) -> bool:
         """Return `condition`. Under FSDP all ranks call this together, and get that of rank 0."""
-        return condition if self._sharded is None else self._sharded.as_on_rank_0(condition)
+        if self._sharded is None:
+            return condition
+        return on_any_rank(condition and self._is_leader, self._trainer.args.device)
 
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Let the trainer save. With NaN or infinite weights, it saves and rotates in a subfolder."""

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 
 from everstep.errors import ConfigError
 from everstep.integrations.replica_groups.datasets_stream import Guard, guarded
-from everstep.integrations.replica_groups.trainer import is_position
+from everstep.integrations.replica_groups.trainer import ENDLESS_EPOCHS, is_position
 from everstep.integrations.versions import check_version
 from everstep.replica_groups.data.shard_readers import Shelf
 from everstep.replica_groups.engine.reductions.step_result import StepResult
@@ -37,8 +37,6 @@ from everstep.state.datasets_nodes import is_hugging_face_stream, is_shuffled
 from everstep.state.packing import pack
 from everstep.state.stateful import has_state_dict
 
-# With `max_steps` the trainer ends the training, so the loader must never run out of epochs.
-_ENDLESS_EPOCHS = 1 << 40
 _WORKER_SETTINGS = (
     "num_workers",
     "collate_fn",
@@ -69,7 +67,7 @@ class StreamLoader(ShardedLoader[int]):
         self._loader = loader
         self._args = args
         self._seed = seed
-        self._epochs = _ENDLESS_EPOCHS if args.max_steps > 0 else math.ceil(args.num_train_epochs)
+        self._epochs = ENDLESS_EPOCHS if args.max_steps > 0 else math.ceil(args.num_train_epochs)
         self._groups = engine_of(manager).job_ranks.num_groups
         self._ranks = engine_of(manager).settings().group.size
         # A job that resumes keeps these two from its checkpoint.

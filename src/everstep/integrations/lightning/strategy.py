@@ -551,10 +551,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
         """Raise ConfigError in the training step of a job with several processes."""
-        if self._manager is not None and self.lightning_module._current_fx_name == "training_step":
-            settings = engine_of(self._manager).settings()
-            if settings.announced_groups * settings.group.size > 1:
-                raise ConfigError(_GATHERS)
+        is_training = self.lightning_module._current_fx_name == "training_step"
+        if is_training and self._manager is not None and announced_workers(self._manager) > 1:
+            raise ConfigError(_GATHERS)
         return super().all_gather(tensor, *args, **kwargs)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

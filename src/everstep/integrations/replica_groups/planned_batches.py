@@ -121,7 +121,10 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
         indices = array.array("q")
         offsets = array.array("q", [0])
         seed = (self._seed + epoch) % (1 << 32)
-        with _seeded(seed):
+        generators = TemporarySeed(cpu_generators)
+        with contextlib.ExitStack() as undo:
+            undo.callback(generators.restore)
+            generators.seed(seed)
             for sampler in _samplers_in(self._batch_sampler):
                 if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
                     generator.manual_seed(seed)
@@ -175,14 +178,3 @@ def _samplers_in(sampler: Any) -> Iterator[Any]:
         if values and isinstance(values[0], torch.utils.data.Sampler):
             for inner in values:
                 yield from _samplers_in(inner)
-
-
-@contextlib.contextmanager
-def _seeded(seed: int) -> Iterator[None]:
-    """Seed the random numbers of torch's CPU, numpy and Python, and restore them afterwards."""
-    generators = TemporarySeed(cpu_generators)
-    generators.seed(seed)
-    try:
-        yield
-    finally:
-        generators.restore()

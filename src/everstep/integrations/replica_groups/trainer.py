@@ -28,7 +28,7 @@ from everstep.settings.config import PLACE_ARGUMENTS
 from everstep.state.loader_batches import loader_like
 
 # The trainer decides when the training ends, so the sampler must never run out of epochs.
-_ENDLESS_EPOCHS = 1 << 40
+ENDLESS_EPOCHS = 1 << 40
 # NaN or infinite weights are saved under this name, where no trainer looks for a checkpoint.
 NOT_FINITE = "not-finite"
 _DEFAULT_TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
@@ -156,7 +156,7 @@ class ReplicaGroupLoader:
         self.samples_per_epoch = self._length * self._item_size
         self._seed = seed
         self._workers = announced_workers(manager)
-        self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
+        self._epochs = self._sampler.epochs(ENDLESS_EPOCHS)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of one epoch. An epoch with no batch left is skipped.

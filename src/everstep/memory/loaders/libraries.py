@@ -8,6 +8,7 @@ from typing import Any
 
 from everstep.torch_private.loaders import LoaderIterator, progress_of
 
+_COLLATORS = "transformers.data.data_collator"
 _DEEPSPEED_LOADERS = "deepspeed.runtime.dataloader"
 _TORCHDATA_SAMPLERS = "torchdata.stateful_dataloader.sampler"
 
@@ -58,11 +59,9 @@ def create_collators_generator(loader: object) -> None:
     collator: Any = getattr(loader, "collate_fn", None)
     # The Trainer may have wrapped it.
     collator = getattr(collator, "data_collator", collator)
-    is_masking = _is_a(
-        collator, "transformers.data.data_collator", "DataCollatorForLanguageModeling"
-    )
-    is_in_workers = getattr(loader, "num_workers", 0)
-    if is_masking and not is_in_workers and collator.seed and collator.generator is None:
+    is_masking = _is_a(collator, _COLLATORS, "DataCollatorForLanguageModeling")
+    is_needed = is_masking and getattr(collator, "seed", 0) and collator.generator is None
+    if is_needed and not getattr(loader, "num_workers", 0):
         collator.create_rng()
 
 
