@@ -1,5 +1,6 @@
 """Reports the calls of a library's function, without replacing that function."""
 
+import collections
 import inspect
 import sys
 from collections.abc import Callable, Mapping
@@ -14,17 +15,14 @@ _ENTRIES = (_EVENTS.PY_START, _EVENTS.PY_RESUME)
 _EXITS = (_EVENTS.PY_RETURN, _EVENTS.PY_YIELD)
 
 # A listener gets the function's variables, which include its arguments. It must not raise.
+# After the function, its result has the name "return".
 Listener = Callable[[Mapping[str, Any]], object]
-# This kind also gets the function's result.
-ExitListener = Callable[[Mapping[str, Any], object], object]
 
 _before: dict[CodeType, Listener] = {}
-_after: dict[CodeType, ExitListener] = {}
+_after: dict[CodeType, Listener] = {}
 
 
-def listen(
-    function: Any, before: Listener, after: ExitListener | None = None
-) -> Callable[[], None]:
+def listen(function: Any, before: Listener, after: Listener | None = None) -> Callable[[], None]:
     """Call `before` when the Python function begins or resumes, and `after` when it returns or yields.
 
     Return a function that ends this. Nothing is reported if another tool has taken Everstep's id.
@@ -50,4 +48,4 @@ def _on_entry(code: CodeType, _: int) -> None:
 
 
 def _on_exit(code: CodeType, _: int, result: object) -> None:
-    _after[code](sys._getframe(1).f_locals, result)
+    _after[code](collections.ChainMap({"return": result}, sys._getframe(1).f_locals))

@@ -130,7 +130,7 @@ class StartSeed:
             self._check_all()
             self._library = name
 
-    def _after_module(self, variables: Mapping[str, Any], _: object) -> None:
+    def _after_module(self, variables: Mapping[str, Any]) -> None:
         if getattr(variables["self"], "name", None) == self._library:
             self._library = ""
             self._unseeded = {name: _state_of(name) for name in list(self._unseeded)}

@@ -59,7 +59,7 @@ class Trainer(ReplicaGroupTrainer):
             self._parts.optim.ema = types.SimpleNamespace(step=self._if_step_counts(average.step))
 
     def _set_steps_made(self, steps: int) -> None:
-        self.engine.num_completed_steps = steps
+        self._parts.holder.num_completed_steps = steps
 
     def _if_step_counts(self, update: Callable[[int], None]) -> Callable[[int], None]:
         """Keep an aborted step out of the weights' moving average (EMA)."""

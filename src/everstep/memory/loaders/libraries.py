@@ -60,7 +60,7 @@ def create_collators_generator(loader: object) -> None:
     # The Trainer may have wrapped it.
     collator = getattr(collator, "data_collator", collator)
     is_masking = _is_a(collator, _COLLATORS, "DataCollatorForLanguageModeling")
-    is_needed = is_masking and getattr(collator, "seed", 0) and collator.generator is None
+    is_needed = is_masking and getattr(collator, "seed", None) and collator.generator is None
     if is_needed and not getattr(loader, "num_workers", 0):
         collator.create_rng()
 

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from types import CodeType, FrameType
 
 import numpy
@@ -124,11 +124,11 @@ class ThreadReads(contextlib.ExitStack):
                 break
         call.may_run.set()
 
-    def _note_result(self, _: object, result: object) -> None:
+    def _note_result(self, variables: Mapping[str, object]) -> None:
         call = self._held
         # The callers of this are `listen`'s callback, and then the method.
         if call is not None and call.frame is sys._getframe(2):
-            has_data = any(isinstance(it, _ARRAYS) for _, it in trees.walk(result))
+            has_data = any(isinstance(it, _ARRAYS) for _, it in trees.walk(variables["return"]))
             call.has_given_batch = has_data or call.frame.f_code.co_name in _ITERATING
             call.has_returned.set()
 
