@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import signal
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from tests.memory.jobs import spans
 from tests.memory.stored_jobs import HALT, failed_at, script
 from tests.memory.tiny_jobs import folders, joining, order
 from tests.support import proc
+from tests.support.kit import agents
 
 SOAK = pytest.mark.soak
 
@@ -78,6 +80,26 @@ def test_the_newest_two_are_kept_and_memory_comes_before_them(job, tmp_path):
     run = job(source, "--lr", "0.1", options="--max-restarts 1").wait()
     assert (run.steps, run.said("got")) == (spans((7, 11), (11, 12)), ["True", "True"])
     assert "arguments differ from the stored job's: `--lr 0.1` is new" in run.log
+
+
+@pytest.mark.soak
+def test_a_changed_argument_is_logged_and_is_no_warning(spawn, tmp_path):
+    source = """
+        import sys, torch, everstep as es
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+        memory = es.MemoryCheckpointer({"optimizer": optimizer}, directory=sys.argv[1])
+        for step in memory.steps(int(sys.argv[2])):
+            optimizer.step()
+    """
+    command = (
+        "--standalone",
+        agents.script(tmp_path, textwrap.dedent(source)),
+        str(tmp_path / "kept"),
+    )
+    for more in (["2"], ["4", "--log-interval=5"]):
+        agent = agents.start_agent(spawn, tmp_path, *command, *more, as_typed=True)
+        assert agent.wait() == 0, agent.output()
+    assert "INFO the script's arguments differ" in agents.stderr_of(agent)
 
 
 def test_a_finished_training_can_be_read_and_extended_but_not_run_again(job, tmp_path):
