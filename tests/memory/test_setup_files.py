@@ -118,3 +118,21 @@ def test_a_resume_writes_through_no_link_and_into_no_backup(job, tmp_path):
 
     texts = [(tmp_path / it).read_text() for it in ("base", "first", "backup/best")]
     assert texts == ["pretrained", "untrained", "step 4"]
+
+
+def test_a_log_that_the_loop_reopens_needs_no_search_of_all_objects(job, tmp_path):
+    source = """
+        events = set()
+        log = open("log.csv", "w")
+        t = Tiny(ignore=["events"])
+        for step in t.memory.steps(4):
+            if step == 0:
+                sys.addaudithook(lambda event, _: events.add(event))
+            log.close()
+            log = open("log.csv", "a")
+            print(step, file=log)
+            t.train()
+        say("searched", "gc.get_objects" in events)
+    """
+
+    assert job(source).wait().said("searched") == ["False"]

@@ -1,8 +1,8 @@
 """Finds the file objects with which the script holds its files open.
 
 Rows that are still in such an object's buffer belong to the file. And after a resume, the object
-must write behind the restored rows. Python keeps no list of its open files, so this asks the garbage
-collector, once for each new descriptor.
+must write behind the restored rows. Python keeps no list of its open files, so this searches for
+the object, once for each new descriptor.
 """
 
 import contextlib
@@ -10,7 +10,9 @@ import fcntl
 import gc
 import io
 import os
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
+
+from everstep.state.inspection.script_variables import find_objects
 
 _PLAIN_BUFFERS = (io.BufferedWriter, io.BufferedRandom, io.FileIO)
 
@@ -68,8 +70,15 @@ def _descriptors_of(paths: Container[str]) -> Iterator[tuple[int, str]]:
 
 
 def _text_files_of(numbers: Collection[int]) -> dict[int, io.TextIOWrapper]:
+    # The garbage collector takes most of a second for 10 million objects, and a loop may reopen its
+    # log in each step. So the script's variables come first.
+    found = _find_among(find_objects((io.TextIOWrapper,)).values(), numbers)
+    return found if len(found) == len(numbers) else _find_among(gc.get_objects(), numbers)
+
+
+def _find_among(objects: Iterable[object], numbers: Collection[int]) -> dict[int, io.TextIOWrapper]:
     found = {}
-    for file in (it for it in gc.get_objects() if type(it) is io.TextIOWrapper):
+    for file in (it for it in objects if type(it) is io.TextIOWrapper):
         # The file may be closed, or be in memory.
         with contextlib.suppress(OSError, ValueError):
             if type(file.buffer) in _PLAIN_BUFFERS and file.fileno() in numbers:
