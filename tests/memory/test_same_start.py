@@ -22,12 +22,13 @@ DRAWS = """
 
 def test_a_restart_and_the_next_job_repeat_the_first_setup(job, tmp_path):
     source = f"""{DRAWS}
+        drawn.append(numpy.random.default_rng().random())
         say("setup")
         # A later seed does not hide the draws.
         random.seed(0), numpy.random.seed(0), torch.manual_seed(0)
-        fresh = numpy.random.default_rng().permutation(50)
+        fresh = numpy.random.default_rng(list(os.urandom(8))).permutation(50)
         seeded = numpy.random.default_rng(0).permutation(50)
-        ignored = numpy.random.default_rng().permutation(50)
+        ignored = numpy.random.default_rng(list(os.urandom(8))).permutation(50)
         t = Tiny(directory="resume", ignore=["ignored"])
         for step in t.memory.steps(int(sys.argv[1])):
             with open(f"drawn-{{RANK}}", "a") as file:
@@ -46,6 +47,38 @@ def test_a_restart_and_the_next_job_repeat_the_first_setup(job, tmp_path):
     assert "all workers restart: their setup has drawn random numbers" in second.log
     assert "Traceback" not in second.log
     assert "died" not in second.log
+
+
+@pytest.mark.soak
+def test_the_next_job_repeats_a_split_of_an_unseeded_generator(job):
+    source = """
+        import numpy
+        torch.manual_seed(0)
+        split = numpy.random.default_rng().permutation(50)
+        t = Tiny(directory="resume")
+        for step in t.memory.steps(int(sys.argv[1])):
+            say("split", *split)
+            t.train()
+    """
+    first, second = job(source, "2").wait(), job(source, "4").wait()
+
+    assert set(first.said("split")) == set(second.said("split"))
+
+
+@pytest.mark.soak
+def test_a_generator_that_no_resume_restores_does_not_repeat_its_first_steps(job):
+    source = """
+        import numpy
+        noise = numpy.random.default_rng()
+        t = Tiny(ignore=["noise"])
+        for step in t.memory.steps(6):
+            say("drew", noise.random())
+            t.train()
+            if step in (2, 4) and once(f"kill-{step}"): die()
+    """
+    drawn = job(source, options="--max-restarts 2").wait().said("drew")
+
+    assert len(set(drawn)) == len(drawn)
 
 
 SETUPS = {
@@ -98,11 +131,12 @@ def test_a_set_keeps_its_order_and_the_draws_of_a_librarys_import_do_not_count(s
 
 def test_a_script_without_a_checkpoint_draws_anew_after_a_restart(job):
     source = f"""{DRAWS}
-        say("setup", *drawn)
+        own = numpy.random.default_rng()
+        say("setup", *drawn, own.random())
         if once("first"): die()
         t = Tiny()
         for step in t.memory.steps(1):
-            say("loop", random.random(), numpy.random.rand(), torch.rand(()).item())
+            say("loop", random.random(), numpy.random.rand(), torch.rand(()).item(), own.random())
             if once("second"): die()
             t.train()
     """

@@ -25,6 +25,8 @@ from everstep.monitor.calls import listen
 SEED_LIMIT = 1 << 53
 # This is odd, so the ranks' seeds differ in the 32 bits that torch's generator uses.
 _RANK_STRIDE = 0x9E3779B97F4A7C15
+# A script may call `numpy.random.default_rng()` for each sample. Only its first calls are repeated.
+GENERATORS_MAX = 1000
 # This function of torch.cuda queues a call until CUDA starts. The script's seeds follow that call.
 _LAZY_CALL = "_lazy_call"
 
@@ -48,6 +50,10 @@ class StartSeed:
         self.has_drawn = False
         self._is_watching = False
         self._pid = 0
+        self._rank_seed = 0
+        # The results of `numpy.random.default_rng()` without a seed, each with its state when it was
+        # made, or else when the loop began.
+        self._generators: list[tuple[Any, object]] = []
         # The generators that the script has not seeded, each with its state before any draw of its own.
         self._unseeded: dict[str, object] = {}
         # The library whose import has begun most recently, unless that has succeeded.
@@ -62,7 +68,7 @@ class StartSeed:
         self.is_kept = is_kept
         self._is_watching = True
         self._pid = os.getpid()
-        seed = (value + rank * _RANK_STRIDE) % SEED_LIMIT
+        seed = self._rank_seed = (value + rank * _RANK_STRIDE) % SEED_LIMIT
         for name in (_PYTHON, _NUMPY, _TORCH):
             after_import(name, functools.partial(self._adopt, name, seed))
         run_module = importlib.machinery.SourceFileLoader.exec_module
@@ -70,12 +76,15 @@ class StartSeed:
         self._at_end.callback(listen(run_module, before, self._after_module))
 
     def watch_numpy(self) -> None:
-        """Wrap `numpy.random.seed` until the loop. It is compiled, so `listen` cannot see it."""
+        """Wrap NumPy's `seed` and `default_rng` until the loop. `listen` sees no compiled code."""
 
         def wrap(module: Any) -> None:
             if self._is_watching and _NUMPY in self._unseeded:
                 self._at_end.callback(setattr, module, "seed", module.seed)
                 module.seed = _seed_numpy
+            if self._is_watching:
+                self._at_end.callback(setattr, module, "default_rng", module.default_rng)
+                module.default_rng = _default_rng
 
         after_import(_NUMPY, wrap)
 
@@ -88,10 +97,29 @@ class StartSeed:
         self._check_all()
         # The draws on a GPU are not watched.
         self.has_drawn |= _TORCH in self._unseeded
+        self.has_drawn |= any(bits.state != state for bits, state in self._generators)
+        self._generators = [(bits, bits.state) for bits, _ in self._generators]
         if self.is_kept and not is_resuming:
             # A script that resumes by itself must not get the numbers of its first steps again.
             for name in self._unseeded:
                 _seed(name, sys.modules[name], new_seed())
+
+    def new_generator(self, make: Callable[..., Any]) -> Any:
+        """Return the result of an unseeded `default_rng()`. In the setup, it follows the seed."""
+        # A standby may have imported a library before it had the seed.
+        is_setup = self._is_watching and self._library not in sys.modules
+        if not is_setup or os.getpid() != self._pid or len(self._generators) == GENERATORS_MAX:
+            return make()
+        generator = make([self._rank_seed, len(self._generators) + 1])
+        self._generators.append((generator.bit_generator, generator.bit_generator.state))
+        return generator
+
+    def renew_generators(self) -> None:
+        """After any resume, keep each generator that it has not restored from repeating old steps."""
+        for bits, state in self._generators:
+            if self.is_kept and bits.state == state:
+                bits.state = type(bits)().state
+        self._generators = []
 
     def note_seeding(self, name: str) -> None:
         """Note that the script is about to seed this generator."""
@@ -123,7 +151,7 @@ class StartSeed:
         self, is_own: Callable[[str, str], bool], variables: Mapping[str, Any]
     ) -> None:
         # An import that fails reports no end, and removes its module.
-        if self.has_drawn or self._library in sys.modules:
+        if self._library in sys.modules:
             return
         name = str(getattr(variables["module"], "__name__", ""))
         if not is_own(name, str(getattr(variables["self"], "path", ""))):
@@ -177,6 +205,11 @@ def _seed_numpy(seed: object = None) -> None:
     SEED.note_seeding(_NUMPY)
     # A script may pass this function to a loader's worker, which has not imported `random` yet.
     sys.modules["numpy"].random.mtrand.seed(seed)
+
+
+def _default_rng(seed: object = None) -> Any:
+    make = sys.modules["numpy"].random._generator.default_rng
+    return SEED.new_generator(make) if seed is None else make(seed)
 
 
 SEED = StartSeed()

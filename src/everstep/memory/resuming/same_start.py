@@ -28,7 +28,7 @@ NAMED_MAX = 5
 _OTHER_VALUES = (
     "the setup has made other values than at the last start, with the same script and arguments: {}. "
     "A resume does not restore them. If they are random, seed their generator, as in "
-    "numpy.random.default_rng(0). If they may differ, name their variables in `ignore=`"
+    "random.Random(0). If they may differ, name their variables in `ignore=`"
 )
 
 
