@@ -190,7 +190,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         return pack(DEQUE, (_packed_items(value, path, depth, tensors), value.maxlen))
     if type(value) is set or type(value) is frozenset:
         # Sort, so that equal sets get equal bytes although each process hashes strings differently.
-        members = sorted((_packed_key(each, path, depth) for each in value), key=encode)
+        members = sorted((_packed_key(each, path, depth) for each in list(value)), key=encode)
         return pack(SET if type(value) is set else FROZENSET, members)
     if type(value) is bytearray:
         return pack(BYTEARRAY, value)
@@ -218,7 +218,9 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
 def _packed_items(
     items: Collection[object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> object:
-    if SCALARS.issuperset(map(type, items)) and (encoded := _encoded_at_once(list(items))):
+    # Another thread of the script may be changing the container.
+    items = list(items)
+    if SCALARS.issuperset(map(type, items)) and (encoded := _encoded_at_once(items)):
         return encoded
     return [
         _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(items)
@@ -228,7 +230,7 @@ def _packed_items(
 def _packed_dict(
     value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> object:
-    packed = _packed_pairs(value, path, depth, tensors)
+    packed = _packed_pairs(dict(value), path, depth, tensors)
     if isinstance(value, OrderedDict):
         # torch attaches this attribute to a module's state_dict.
         metadata = getattr(value, "_metadata", None)
@@ -243,7 +245,7 @@ def _packed_pairs(
     """Pack a dict's items as a MessagePack map, or as PAIRS if a key is no plain str or int."""
     has_only_scalars = SCALARS.issuperset(map(type, value.values()))
     is_flat = has_only_scalars and _PLAIN_KEYS.issuperset(map(type, value))
-    if is_flat and (encoded := _encoded_at_once(dict(value))):
+    if is_flat and (encoded := _encoded_at_once(value)):
         return encoded
     pairs = [
         (_packed_key(key, path, depth), _packed(item, join(path, key), depth + 1, tensors))

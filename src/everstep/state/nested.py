@@ -3,7 +3,7 @@
 import collections
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -14,7 +14,9 @@ def items_of(value: object) -> dict[Any, Any]:
     """Return a container's items by their keys or indices. Any other value has none."""
     if isinstance(value, dict | FrozenDict):
         return dict(value)
-    return dict(enumerate(value)) if isinstance(value, list | tuple | collections.deque) else {}
+    return (
+        dict(enumerate(list(value))) if isinstance(value, list | tuple | collections.deque) else {}
+    )
 
 
 def tensors_in(value: object) -> Iterator[torch.Tensor]:
@@ -24,13 +26,24 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
         yield from tensors_in(item)
 
 
+def shallow_copy[T](value: T) -> T:
+    """Return `copy.copy(value)`, even while another thread changes a standard container."""
+    if type(value) is not collections.OrderedDict:
+        return copy.copy(value)
+    # `copy.copy` would loop over this class in Python.
+    copied = collections.OrderedDict(cast(Any, value))
+    # torch attaches attributes to a module's state dict.
+    vars(copied).update(vars(value))
+    return cast(T, copied)
+
+
 def with_items(container: Any, items: Mapping[Any, Any]) -> Any:
     """Return a copy of the container with these items, which have the keys of `items_of`."""
     if isinstance(container, tuple):
         return make_tuple(type(container), items.values())
     if isinstance(container, FrozenDict):
         return FrozenDict.__new__(type(container), {**container, **items})
-    changed = copy.copy(container)
+    changed = shallow_copy(container)
     for key, item in items.items():
         changed[key] = item
     return changed
@@ -40,8 +53,9 @@ def map_tensors(function: Callable[[torch.Tensor], torch.Tensor], value: Any) ->
     """Return the value with new containers, and with the function's result for each tensor."""
     if isinstance(value, torch.Tensor):
         return function(value)
-    items = {key: map_tensors(function, item) for key, item in items_of(value).items()}
-    has_changed = any(item is not value[key] for key, item in items.items())
+    old = items_of(value)
+    items = {key: map_tensors(function, item) for key, item in old.items()}
+    has_changed = any(item is not old[key] for key, item in items.items())
     is_mutable = isinstance(value, dict | list | collections.deque)
     return with_items(value, items) if has_changed or is_mutable else value
 

@@ -8,7 +8,6 @@ An object that occurs several times is stored once, and references stand for it 
 """
 
 import collections
-import copy
 import enum
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -23,6 +22,7 @@ from everstep.state.contents import classes, dtensors, tags
 from everstep.state.contents.adapters import adapter_of
 from everstep.state.layout import join
 from everstep.state.manifest import DEPTH_MAX, SCALARS, Tagged
+from everstep.state.nested import shallow_copy
 from everstep.state.sharded import is_sharded, local_of
 from everstep.state.stateful import has_state_dict
 from everstep.torch_private.subclasses import has_own_memory, sparse_parts
@@ -125,17 +125,17 @@ class Encoder:
 
     def _container(self, value: Any, path: str, depth: int, scope: _Scope) -> object:
         is_dict = type(value) in DICTS
-        members = value.values() if is_dict else value
+        # Another thread of the script may be changing the container, so only copies are read.
+        encoded: Any = shallow_copy(value) if is_dict else list(value)
+        members = list(encoded.values() if is_dict else encoded)
         if SCALARS.issuperset(map(type, members)):
             return value
-        # The copy has the attributes that torch attaches to a module's state dict.
-        encoded = copy.copy(value) if is_dict else list(value)
         is_data = scope is _Scope.DATA
         own = set(map(id, members)).difference(self._upcoming) if is_data else set()
         self._upcoming |= own
         # A tuple or a deque is built from the list, so its members cannot get tags afterwards.
         can_share = is_data and type(encoded) is type(value)
-        for key, item in value.items() if is_dict else enumerate(value):
+        for key, item in list(encoded.items()) if is_dict else enumerate(members):
             if id(item) in own:
                 self._upcoming.discard(id(item))
             if can_share and type(item) in SHARED_CONTAINERS:

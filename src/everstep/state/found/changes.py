@@ -353,7 +353,7 @@ def _identities(visits: Iterable[Visit]) -> dict[Path, Mark]:
 
 def _keys_of(container: Any) -> object:
     """Return what must stay equal for the items of a short container to remain places."""
-    if (pairs := pairs_of(container)) is not None and len(pairs) <= DICT_ITEMS_MAX:
+    if len(container) <= DICT_ITEMS_MAX and (pairs := pairs_of(container)) is not None:
         return [key if type(key) in SCALARS else id(key) for key, _ in pairs]
     return len(container)
 

@@ -15,7 +15,8 @@ import xxhash
 from torch.utils.weak import WeakIdKeyDictionary
 
 from everstep.state.contents import classes
-from everstep.state.found.kinds import Kind, Kinds, pairs_of
+from everstep.state.found.kinds import Kind, Kinds
+from everstep.state.frozen_dict import FrozenDict
 from everstep.state.inspection.parameter_bytes import SAMPLE_ELEMENTS, spaced_samples_of
 from everstep.state.layout import as_integers
 from everstep.state.manifest import SCALARS
@@ -145,7 +146,7 @@ def description_of(value: Any) -> int:
 def _some_items(container: Any) -> list[object]:
     if isinstance(container, list | tuple):
         return [*container[:: len(container) // SAMPLED_ITEMS], container[-1]]
-    items: Any = pairs_of(container) or container
+    items: Any = container.items() if isinstance(container, dict | FrozenDict) else container
     last = () if isinstance(container, set | frozenset) else reversed(items)
     half = SAMPLED_ITEMS // 2
     return [*itertools.islice(items, half), *itertools.islice(last, half)]

@@ -11,7 +11,7 @@ import random
 import sys
 import threading
 import types
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy
@@ -108,7 +108,7 @@ class Kinds:
         if items is None:
             return kind is Kind.CONSTANT
         if isinstance(value, dict | FrozenDict) and not all(
-            self.of(it) is Kind.CONSTANT or type(it) is tuple for it in value
+            self.of(it) is Kind.CONSTANT or type(it) is tuple for it in list(value)
         ):
             return False
         if SCALARS.issuperset(map(type, items)):
@@ -135,18 +135,26 @@ class Kinds:
         return None
 
 
-def pairs_of(container: Any) -> Collection[tuple[Any, Any]] | None:
+# Another thread of the script may change a container at any time, and a loop over it would then
+# raise. So these two copy a dict, a set or a deque, in one call without a switch between threads.
+
+
+def pairs_of(container: Any) -> list[tuple[Any, Any]] | None:
     """Return the keys and values of a dict or a frozendict, or None for another container."""
-    bases: tuple[Any, ...] = (dict, FrozenDict)
-    return next((it.items(container) for it in bases if issubclass(type(container), it)), None)
+    base = _dict_base_of(container)
+    return None if base is None else list(base.items(container))
 
 
-def values_of(container: Collection[Any]) -> Collection[Any]:
-    """Return the values of a dict or a frozendict, or another container itself."""
-    bases: tuple[Any, ...] = (dict, FrozenDict)
-    return next(
-        (it.values(container) for it in bases if issubclass(type(container), it)), container
-    )
+def values_of(container: Collection[Any]) -> Sequence[Any]:
+    """Return the values of a dict or a frozendict, or the items of another container."""
+    if isinstance(container, list | tuple):
+        return container
+    base = _dict_base_of(container)
+    return list(container if base is None else base.values(container))
+
+
+def _dict_base_of(container: object) -> Any:
+    return next((it for it in (dict, FrozenDict) if issubclass(type(container), it)), None)
 
 
 def is_scheduler(value: object) -> bool:

@@ -15,7 +15,7 @@ from everstep.state import random_state
 from everstep.state.contents import classes
 from everstep.state.contents.in_place import overwrite
 from everstep.state.contents.wrappers import is_wrapper, unwrapped_name
-from everstep.state.found.kinds import Kind, Kinds, pairs_of
+from everstep.state.found.kinds import Kind, Kinds, pairs_of, values_of
 from everstep.state.found.liveness import with_nested
 from everstep.state.found.passed import SCOPE, Passed
 from everstep.state.found.rules import Names
@@ -263,7 +263,7 @@ class Members:
 
     def _floats_of(self, layer: torch.nn.Module) -> list[str]:
         if type(layer) not in self._float_names:
-            names = (name for name, it in vars(layer).items() if type(it) is float)
+            names = (name for name, it in vars(layer).copy().items() if type(it) is float)
             is_own = bool(self._names_of_layer(type(layer)))
             self._float_names[type(layer)] = [it for it in names if it[0] != "_" and not is_own]
         return self._float_names[type(layer)]
@@ -271,9 +271,8 @@ class Members:
     def _of_layer(
         self, place: Place, path: str, layer: torch.nn.Module, names: Callable[[str], bool]
     ) -> Iterator[Place]:
-        attributes = {
-            name: vars(layer)[name] for name in sorted(vars(layer).keys() - _OF_EVERY_MODULE)
-        }
+        own = vars(layer).copy()
+        attributes = {name: own[name] for name in sorted(own.keys() - _OF_EVERY_MODULE)}
         buffers = layer.named_buffers(recurse=False)
         attributes |= {name: it for name, it in buffers if not is_persistent(layer, name)}
         for name, value in attributes.items():
@@ -336,7 +335,9 @@ def _items(place: Place) -> Iterator[Place]:
     if isinstance(container, set | frozenset):
         return
     pairs = pairs_of(container)
-    for at, (key, item) in enumerate(list(enumerate(container) if pairs is None else pairs)):
+    for at, (key, item) in enumerate(
+        list(enumerate(values_of(container))) if pairs is None else pairs
+    ):
         put = functools.partial(operator.setitem, container, key)
         # A key such as a parameter has no name that the next job would know.
         name = str(key) if type(key) in (str, int) and str(key).isprintable() else f"#{at}"

@@ -1,7 +1,6 @@
 """Copies and compares found values cheaply enough for every step, without waiting for a GPU."""
 
 import collections
-import copy
 from typing import Any, cast
 
 import numpy
@@ -10,7 +9,7 @@ import torch
 from everstep.state.found.changes import LIST_ITEMS_MAX, Visit
 from everstep.state.found.kinds import Kind, values_of
 from everstep.state.manifest import SCALARS, Tagged
-from everstep.state.nested import map_tensors
+from everstep.state.nested import map_tensors, shallow_copy
 from everstep.torch_private.tensors import writes_to
 
 # A tensor or an array up to this size is copied at once. A larger one is read when it is saved.
@@ -48,7 +47,7 @@ def _cloned_if_small(tensor: torch.Tensor) -> torch.Tensor:
 
 def _nested_copy(value: Any) -> Any:
     """Copy the containers within a value too. Of a long list, only the last items may still change."""
-    value = copy.copy(value)
+    value = shallow_copy(value)
     if isinstance(value, list | dict):
         is_list = isinstance(value, list)
         for key in range(len(value))[-LIST_ITEMS_MAX:] if is_list else value:
