@@ -71,11 +71,6 @@ class Stage:
         encoded = self.sizes.open(self.parts, self._node.former_sizes)
         return msgspec.msgpack.decode(encoded, type=Saved)
 
-    @property
-    def saved(self) -> Saved | None:
-        """The record, while the stage `is_resuming`. The trainers' adapters read this."""
-        return self.record if self.is_resuming else None
-
     def any_rank(self, flag: bool) -> bool:
         """Return whether any rank has passed True. This waits for all ranks, without a timeout.
 

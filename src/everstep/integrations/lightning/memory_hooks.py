@@ -75,7 +75,7 @@ class HookState:
             *((it, "on_save_checkpoint", _nothing) for it in (module, *trainer.callbacks)),
             *((it, "state_dict", self._state_if_ready) for it in trainer.callbacks),
         ]
-        if trainer.datamodule is not None and self._steps.memory.saved is not None:
+        if trainer.datamodule is not None and self._steps.memory.is_resuming:
             replacements.append((trainer.datamodule, "state_dict", _nothing))
         with contextlib.ExitStack() as undo:
             for owner, name, replacement in replacements:
@@ -98,7 +98,7 @@ class HookState:
             if self._steps.target is not None:
                 return
             is_bug = classify_error(error) in (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING)
-            if is_bug and self._steps.memory.saved is not None:
+            if is_bug and self._steps.memory.is_resuming:
                 raise HookFailed(_HAS_RAISED.format(error)) from error
             raise
 

@@ -173,7 +173,7 @@ class DataModuleState:
         self._steps = steps
 
     def state_dict(self) -> Any:
-        is_resuming = self._steps.memory.saved is not None
+        is_resuming = self._steps.memory.is_resuming
         return {} if is_resuming else self._datamodule.state_dict()
 
     def load_state_dict(self, state: Any) -> None:

@@ -68,9 +68,6 @@ class Listener:
 
     def step_begun(self) -> None: ...
 
-    def gradients_are_reduced(self) -> None:
-        """A backward pass has added a bucket of gradients to the step."""
-
     def before_vote(self, step_kind: str) -> None: ...
 
     def step_decided(self, step: DecidedStep) -> None: ...

@@ -84,11 +84,6 @@ class TensorReduction:
         self._is_average = is_average
         self._member_count = 1
 
-    @property
-    def contributors(self) -> int:
-        """How many members' values the tensor holds."""
-        return self._member_count if self._input is None else 1
-
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         assert self._input is not None, "its result is final"
         self.buffer_to_overwrite().copy_(self._input)
