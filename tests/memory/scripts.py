@@ -10,6 +10,7 @@ import torch
 
 from everstep.core.memory.messages import EndAttempt
 from everstep.memory.nodes.agent_client import AgentClient
+from everstep.memory.nodes.pinning import unpin_retired
 from everstep.settings.worker_environment import memory_server_address
 
 
@@ -38,6 +39,8 @@ def wait_for_save(memory):
     """Wait until the latest save is complete, so that a busy machine changes no step's number."""
     saver = getattr(getattr(memory, "_session", None), "saver", None)
     while saver is not None and not saver.schedule.is_idle:
+        # The next save's memory may wait for this, which the loop does only between two steps.
+        unpin_retired()
         time.sleep(0.001)
 
 

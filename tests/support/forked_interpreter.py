@@ -38,7 +38,7 @@ import everstep
 PRELOADED = (
     *("torch._dynamo", "numpy.random", "everstep.cli", "everstep.launcher.run"),
     # Nearly every job imports these when it first needs them.
-    *("encodings.idna", "torch.utils.serialization", "uvloop", "fsspec.implementations.local"),
+    *("encodings.idna", "torch.utils.serialization", "fsspec.implementations.local"),
     "everstep.replica_groups.engine.joining.catching_up",
     "everstep.replica_groups.engine.loop.guessed_loop.guesser",
 )

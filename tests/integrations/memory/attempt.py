@@ -11,6 +11,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from everstep.memory.nodes.pinning import unpin_retired
 from tests.support.proc import kill_own_group
 from tests.support.sessions import latest_session
 
@@ -49,6 +50,7 @@ class Attempt:
         saver = latest_session().saver
         # Waiting for each save keeps a busy machine from changing the step of a resume.
         while done >= self._first + 2 and not saver.schedule.is_idle and saver.is_running:
+            unpin_retired()
             time.sleep(0.001)
         marker = self._folder / f"failed-{done}"
         if not self._is_last_rank or marker.exists():
