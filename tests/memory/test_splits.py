@@ -72,7 +72,7 @@ def test_a_large_split_that_all_ranks_have_drawn_is_compared_and_not_stored(job,
         t = Tiny(directory="kept")
         for step in t.memory.steps(8):
             t.train()
-            if step == 4 and once("kill"): die()
+            if step == 4 and RANK == 0 and once("kill"): die()
     """
     job(source, "1", options="--nproc-per-node 2").wait(1)
     assert sum(it.stat().st_size for it in (tmp_path / "kept").rglob("*.bin")) < 1 << 20

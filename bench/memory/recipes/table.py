@@ -71,5 +71,5 @@ RECIPES = {
         "FSDP2 with offloading", "sharded", f"{KILL} OFFLOAD=1", ranks=2, runs_on="emulated"
     ),
     "zero": Recipe("ZeroRedundancyOptimizer", "sharded", f"{KILL} ZERO=1", ranks=2),
-    "lstm": Recipe("an LSTM with dropout", "recurrent"),
+    "lstm": Recipe("an LSTM with dropout", "recurrent", runs_on="real"),
 }

@@ -102,10 +102,18 @@ def _operation(name):
 def _taking(name, args):
     """A number that stood for a tensor arrives as a number, which only another overload takes."""
     operation = _operation(name)
+    if name == "aten::native_layer_norm_backward":
+        return _layer_norm_backward
     for value, declared in zip(args, operation._schema.arguments, strict=False):
         if isinstance(value, int | float | complex) and isinstance(declared.type, torch.TensorType):
             return operation.overloadpacket
     return operation
+
+
+def _layer_norm_backward(gradient, x, shape, mean, rstd, weight, *rest):
+    """A GPU keeps the statistics in float32, but the CPU wants them in the weight's dtype."""
+    mean, rstd = (it.to((x if weight is None else weight).dtype) for it in (mean, rstd))
+    return torch.ops.aten.native_layer_norm_backward(gradient, x, shape, mean, rstd, weight, *rest)
 
 
 def _compute(name, *args, **kwargs):
