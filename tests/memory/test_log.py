@@ -145,7 +145,8 @@ def test_the_guides_progress_bar_begins_at_the_resumed_step_and_ends_at_the_last
     setup = """
         from tqdm import tqdm
         t, progress, stop = Tiny(), {"steps": 0}, 20
-        memory = t.memory = es.MemoryCheckpointer({**t.objects, "bar": progress}, directory="kept")
+        objects = {**t.objects, "bar": progress}
+        memory = t.memory = es.MemoryCheckpointer(objects, every_steps=2, directory="kept")
         def train(step):
             t.train()
             if step == 4: t.halt()

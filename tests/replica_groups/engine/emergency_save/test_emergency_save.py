@@ -93,6 +93,7 @@ def waited_s(manager):
     return manager.metrics()["everstep/seconds_waiting"]
 
 
+@pytest.mark.soak(release=True)
 def test_a_group_that_stalls_saves_its_step_and_deletes_and_claims_nothing(tmp_path):
     def watch(manager):
         for claim in tmp_path.glob(".owner-*"):
