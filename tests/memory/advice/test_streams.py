@@ -175,11 +175,14 @@ ACCELERATED = (
 )
 
 
-@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop",
     [
-        pytest.param(ENUMERATE.format("prefetched(iter(Stream()))"), id="a prefetcher"),
+        pytest.param(
+            ENUMERATE.format("prefetched(iter(Stream()))"),
+            id="a prefetcher",
+            marks=soak(release=True),
+        ),
         pytest.param(NEXT.format("prefetched(iter(Stream()))"), id="with next()", marks=soak),
         pytest.param(ENUMERATE.format("prefetched_by_thread(Stream())"), id="a thread", marks=soak),
         pytest.param(ENUMERATE.format(ACCELERATED), id="accelerate", marks=pytest.mark.extra),
