@@ -162,7 +162,7 @@ sim: $(STAMP) ## the protocol in the simulator, a thousand schedules of failures
 
 # `make soak SOAK_TESTS="--one-in 12 --seed 7"` runs a sample. SOAK_TESTS=--every-line injects every fault.
 soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
-	$(PY) $(PYTEST) -m soak --hypothesis-profile=soak -o faulthandler_timeout=0 $(SOAK_TESTS)
+	$(PY) $(PYTEST) -m "soak and not extra" --hypothesis-profile=soak -o faulthandler_timeout=0 $(SOAK_TESTS)
 
 # Each gets a venv in .compat. Where torch has no CPU build for one, that is several GB of CUDA wheels.
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)

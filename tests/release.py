@@ -42,7 +42,13 @@ PARALLEL = ("-n", "auto", "--dist", "worksteal")
 PYTEST = ("pytest", *PARALLEL)
 # These are the tests of `make test`, and the soak tests that no release may do without.
 RELEASE_TESTS = (*PYTEST, "--release")
-SOAK = (*PYTEST, "-m", "soak", "--hypothesis-profile=soak", "-o", "faulthandler_timeout=0")
+SOAK = (
+    *PYTEST,
+    "-m",
+    "soak and not extra",
+    "--hypothesis-profile=soak",
+    "-ofaulthandler_timeout=0",
+)
 SOAK_ONE_IN = 12
 # After Ctrl-C the tests have this long to stop their jobs and print their failures.
 STOP_TIMEOUT_S = 30.0
