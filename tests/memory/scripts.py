@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 
 from everstep.core.memory.messages import EndAttempt
+from everstep.memory.nodes import pinning
 from everstep.memory.nodes.agent_client import AgentClient
-from everstep.memory.nodes.pinning import unpin_retired
 from everstep.settings.worker_environment import memory_server_address
 
 
@@ -40,7 +40,8 @@ def wait_for_save(memory):
     saver = getattr(getattr(memory, "_session", None), "saver", None)
     while saver is not None and not saver.schedule.is_idle:
         # The next save's memory may wait for this, which the loop does only between two steps.
-        unpin_retired()
+        if torch.cuda.is_initialized():
+            pinning.unpin_retired()
         time.sleep(0.001)
 
 

@@ -67,9 +67,10 @@ ADDS_EPOCHS = """
     from tests.memory.loader_kinds import PERSISTENT, Cursor, shuffled
     from tests.memory.recipes import Run
 
-    run = Run(lambda objects: es.MemoryCheckpointer(objects, directory=sys.argv[1]), None)
+    run = Run(lambda objects: es.MemoryCheckpointer(objects, every_steps=2, directory=sys.argv[1]), None)
     memory = run.loops()
-    loader = shuffled(generator=torch.Generator(), **PERSISTENT)
+    # This script has no main guard, so its workers must not import it again.
+    loader = shuffled(generator=torch.Generator(), multiprocessing_context="fork", **PERSISTENT)
     others = memory.iter(Cursor(), repeat=True)
     for epoch in memory.epochs(int(sys.argv[2])):
         for _, batch in memory.enumerate(loader):

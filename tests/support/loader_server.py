@@ -2,7 +2,6 @@
 
 import os
 
-from everstep.launcher.ready_fork_server import ReadyForkServer
 from tests.support import forked_interpreter
 
 
@@ -14,6 +13,9 @@ def prepare_loader_server() -> None:
     """
     if not forked_interpreter.is_forked:
         return
+    # Some `cold` tests run their script with an earlier release, which lacks this module.
+    from everstep.launcher.ready_fork_server import ReadyForkServer
+
     server = ReadyForkServer.fork(os.environ)
     if server.is_this_process:
         server.serve()
