@@ -59,8 +59,9 @@ def test_two_groups_resume_before_the_checkpoint_that_a_flip_would_reach(
     with pytest.raises(es.ReplicasDiffer):
         run_groups(2, train, tmp_path, flip_at)
     assert run_groups(2, train, tmp_path) == [(resumes_at, 1.0)] * 2
-    assert run_groups(2, train, tmp_path) == [(18, 1.0)] * 2
     assert saved(tmp_path) == [18]
+    # Without a step to make, one group could end the job before the other has come.
+    assert run_groups(2, train, tmp_path, None, 19) == [(18, 1.0)] * 2
 
 
 @pytest.mark.parametrize(
