@@ -225,12 +225,14 @@ class Interrupter:
     @contextlib.contextmanager
     def atomic(self) -> Iterator[None]:
         """Defer any interruption of the function until the block has ended."""
-        with self._atomic_lock:
-            self._atomic_depth += 1
-            try:
+        # The count keeps the signal's handler from raising. It must enclose the lock, because an
+        # exception just after the lock is taken would leave it held.
+        self._atomic_depth += 1
+        try:
+            with self._atomic_lock:
                 yield
-            finally:
-                self._atomic_depth -= 1
+        finally:
+            self._atomic_depth -= 1
         self._raise_if_must_end()
 
     def begin_clean_up(self) -> None:
