@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from everstep.memory.loaders.context import Seek
+from everstep.memory.loaders.context import Ranks, Seek
 from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.iterators import IteratorOptions, IteratorPosition, Iterators
 from everstep.memory.loaders.next_pass import NextPass, TrainingLoader
@@ -33,10 +33,11 @@ PASSES = 2
 MANY_SAMPLES = 200
 
 
-def any_rank(flag):
-    count = torch.tensor(int(flag))
-    dist.all_reduce(count)
-    return bool(count)
+class TorchRanks(Ranks):
+    def any_rank(self, flag):
+        count = torch.tensor(int(flag))
+        dist.all_reduce(count)
+        return bool(count)
 
 
 class Script:
@@ -50,7 +51,7 @@ class Script:
         self.loader = self.kind.make(samples * dist.get_world_size() - 1)
         objects = {"data": self.loader.dataset if self.kind.passes_dataset else {}}
         self.readers = Readers(Objects(objects), AgentClient(memory_server_address(), name))
-        self.readers.context.any_rank = any_rank
+        self.readers.context.ranks = TorchRanks()
         self.saves = []
 
     def set_epoch(self, epoch):
@@ -127,7 +128,7 @@ def check_every_position(name, loop):
         script = Script(name)
         rest = expected[position : position + count // PASSES + 2]
         seen = take(loop(script, *save), len(rest))
-        assert not any_rank(seen != rest), f"from {position}:\n{seen}\n{rest}"
+        assert not TorchRanks().any_rank(seen != rest), f"from {position}:\n{seen}\n{rest}"
         save = script.saves[1]
 
 
@@ -151,7 +152,7 @@ def check_added_pass(name):
         while reader.index != script.leaves_at(epoch) and (batch := reader.read()) is not END:
             seen.append(script.step(batch))
         training_loader.note_pass(1, reader, is_last=epoch == PASSES - 1)
-    assert not any_rank(seen != expected), f"\n{seen[-7:]}\n{expected[-7:]}"
+    assert not TorchRanks().any_rank(seen != expected), f"\n{seen[-7:]}\n{expected[-7:]}"
 
 
 def check_seek_is_fast(name, loop):

@@ -12,8 +12,7 @@ import msgspec
 from everstep.core.memory.choice import Choice
 from everstep.core.memory.messages import NodeInfo
 from everstep.core.memory.parts import PartId
-from everstep.memory.errors import failing_with_peers, finished_error, mismatch_error
-from everstep.memory.loaders.context import Context
+from everstep.memory.errors import finished_error, mismatch_error
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.options import Options
@@ -77,13 +76,7 @@ class Stage:
         Do not call it once the session has started saving, since its background thread then uses
         the connections.
         """
-        with failing_with_peers():
-            return self.peers.all_reduce(flag, max)
-
-    def connect(self, context: Context) -> None:
-        """Let the loaders' readers reach the other ranks, and know of a resize."""
-        context.any_rank = self.any_rank
-        self.sizes.follow(context)
+        return self.sizes.any_rank(flag)
 
     def mismatch(self, why: str) -> Exception:
         """Return what to raise if the checkpoint does not fit the script."""

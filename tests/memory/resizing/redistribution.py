@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from everstep.errors import StateMismatch
+from everstep.memory.loaders.context import Ranks
 from everstep.memory.loaders.factory import Readers
 from everstep.memory.loaders.position_tracker import PositionTracker, ReaderPosition
 from everstep.memory.loaders.reader_bookmark import END
@@ -98,6 +99,14 @@ LIBRARIES = {
 }
 
 
+class ResizedRanks(Ranks):
+    def __init__(self):
+        self._states = get_states(global_generators())
+
+    def resized_generators(self):
+        return self._states
+
+
 class Rank:
     """One rank of one job, which begins in its second epoch unless it gets a position."""
 
@@ -112,10 +121,10 @@ class Rank:
             self.begin_epoch(1)
             return
         context = self._readers.context
-        context.resized_generators = get_states(global_generators()) if is_resized else None
+        context.ranks = ResizedRanks() if is_resized else Ranks()
         self.tracker = PositionTracker(self._readers.reader_of(loader, seek))
         self.tracker.seek(msgspec.msgpack.decode(position, type=ReaderPosition))
-        context.resized_generators = None
+        context.ranks = Ranks()
 
     def begin_epoch(self, epoch):
         if isinstance(self.loader.sampler, DistributedSampler):

@@ -187,7 +187,7 @@ class StatefulReader(LoaderReader):
 
     def _agree(self, is_right: bool) -> bool:
         """Return `is_right` or, if the ranks open their loaders together, whether all pass True."""
-        return not self._context.any_rank(not is_right) if self.is_collective else is_right
+        return not self._context.ranks.any_rank(not is_right) if self.is_collective else is_right
 
     def _load(self, state: bytes, bookmark: ReaderBookmark) -> bool:
         """Open the loader with this state, and return whether it is at the bookmark's batch."""

@@ -270,13 +270,13 @@ class WrapperReader(LoaderReader):
         with _without_output():
             for _ in with_progress(index - self.index, self._context.agent, ""):
                 if self.read() is END:
-                    raise self._context.mismatch(_ENDS_EARLY)
+                    raise self._context.ranks.mismatch(_ENDS_EARLY)
                 references[1:] = [sys.getrefcount(self._supply.latest)]
         if not is_repeating:
             return
         # A wrapper that keeps its batches now has the replayed one in their place.
         if not self._is_transparent or references[-1:] > references[:1]:
-            raise self._context.mismatch(_NOT_REPLAYED)
+            raise self._context.ranks.mismatch(_NOT_REPLAYED)
         if self._inner.has_peeked:
             # The generators are past that batch, and must not be set back.
             self._peek()
