@@ -6,7 +6,7 @@ Each script runs with a small and a large input, and is killed once. It does so 
 checkpoints, as one replica group with an `es.Checkpointer`, and under torchrun with its own
 `torch.save`. The figures are milliseconds of the worker's CPU time, for all of its threads. "resume"
 lasts from the end of the setup to the first step. "start" is the same for the first attempt, with all
-that its first six steps take beyond the usual. "save" is what a later save adds to the steps.
+that its first eight steps take beyond the usual. "save" is what a later save adds to the steps.
 """
 
 import argparse
@@ -20,7 +20,7 @@ import tempfile
 from pathlib import Path
 
 WORKER = Path(__file__).resolve().parents[1] / "workers/script_sizes_worker.py"
-EVERY_STEPS = 4
+EVERY_STEPS = 6
 LAUNCHERS = {
     "torch_save": ("torch.distributed.run",),
     "memory": ("everstep.cli", "run"),
@@ -28,8 +28,8 @@ LAUNCHERS = {
 }
 # These are the worker's classes, each with what it counts and with its two sizes.
 SCRIPTS = {
-    "Layers": ("layers", 100, 3_000),
-    "OwnUpdate": ("layers, updated without an optimizer", 100, 3_000),
+    "Layers": ("layers", 100, 2_000),
+    "OwnUpdate": ("layers, updated without an optimizer", 100, 2_000),
     "Counts": ("entries in a dict", 10_000, 1_000_000),
     "Seen": ("members of a set", 10_000, 1_000_000),
     "History": ("floats in a list", 10_000, 1_000_000),
@@ -57,7 +57,7 @@ def figures_of(events):
     start, *steps = (b - a for (_, a), (_, b) in itertools.pairwise(events[:restart]))
     # These are the steps around the second and the third save. The first one allocates memory.
     later = steps[EVERY_STEPS + 2 :]
-    usual = min(statistics.median(later), statistics.median(later[3::EVERY_STEPS]))
+    usual = statistics.quantiles(later)[0]
     return {
         "start": start + sum(steps[: EVERY_STEPS + 2]) - (EVERY_STEPS + 2) * usual,
         "step": usual,

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 
 import everstep as es
 
-STEPS = 17
-EVERY_STEPS = 4
-KILLED_AT = 14
+STEPS = 22
+EVERY_STEPS = 6
+KILLED_AT = 20
 WIDTH = 8
 
 
