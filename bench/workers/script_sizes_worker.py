@@ -23,14 +23,14 @@ class Ordinary:
 
     layers = 2
 
-    def __init__(self, size):
+    def __init__(self, _size):
         self.model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(self.layers)))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
         self.loader = DataLoader(TensorDataset(torch.ones(STEPS, 1)))
         # The script's own checkpoint has this too. Everstep must find it.
         self.extra = None
 
-    def update(self, memory):
+    def update(self, _memory):
         self.optimizer.step()
 
     def after_step(self, step):

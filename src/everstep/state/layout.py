@@ -14,6 +14,7 @@ import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 import msgspec
 import torch
@@ -189,8 +190,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is deque:
         return pack(DEQUE, (_packed_items(value, path, depth, tensors), value.maxlen))
     if type(value) is set or type(value) is frozenset:
-        # Sort, so that equal sets get equal bytes although each process hashes strings differently.
-        members = sorted((_packed_key(each, path, depth) for each in list(value)), key=encode)
+        members = _packed_members(list(value), path, depth)
         return pack(SET if type(value) is set else FROZENSET, members)
     if type(value) is bytearray:
         return pack(BYTEARRAY, value)
@@ -225,6 +225,13 @@ def _packed_items(
     return [
         _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(items)
     ]
+
+
+def _packed_members(members: list[Any], path: str, depth: int) -> object:
+    """Sort a set, so that it has the same bytes although each process hashes strings differently."""
+    if set(map(type, members)) in ({int}, {str}) and (encoded := _encoded_at_once(sorted(members))):
+        return encoded
+    return sorted((_packed_key(each, path, depth) for each in members), key=encode)
 
 
 def _packed_dict(

@@ -8,6 +8,7 @@ from typing import Any, cast
 import torch
 
 from everstep.state.frozen_dict import FrozenDict
+from everstep.state.manifest import SCALARS
 
 
 def items_of(value: object) -> dict[Any, Any]:
@@ -22,8 +23,11 @@ def items_of(value: object) -> dict[Any, Any]:
 def tensors_in(value: object) -> Iterator[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         yield value
-    for item in items_of(value).values():
-        yield from tensors_in(item)
+    items = items_of(value).values()
+    # A table of numbers may have millions of items.
+    if not SCALARS.issuperset(map(type, items)):
+        for item in items:
+            yield from tensors_in(item)
 
 
 def shallow_copy[T](value: T) -> T:

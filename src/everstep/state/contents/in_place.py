@@ -100,14 +100,17 @@ def _refill(current: Any, saved: Any, used: set[int]) -> Any:
         return saved
     used.add(id(current))
     if isinstance(current, dict) and isinstance(saved, dict):
-        entries = {key: _refill(current.get(key), it, used) for key, it in saved.items()}
+        entries = saved
+        if not SCALARS.issuperset(map(type, saved.values())):
+            entries = {key: _refill(current.get(key), it, used) for key, it in saved.items()}
         current.clear()
         for key, entry in entries.items():
             current[key] = entry
     elif type(current) is not type(saved):
         return saved
     elif isinstance(current, list | tuple | collections.deque):
-        items = [_refill(old, new, used) for old, new in zip(current, saved, strict=False)]
+        olds = () if SCALARS.issuperset(map(type, saved)) else current
+        items = [_refill(old, new, used) for old, new in zip(olds, saved, strict=False)]
         items += list(saved)[len(items) :]
         if isinstance(current, tuple):
             return make_tuple(type(current), items)

@@ -107,9 +107,8 @@ class Kinds:
         items = self.items_of(value)
         if items is None:
             return kind is Kind.CONSTANT
-        if isinstance(value, dict | FrozenDict) and not all(
-            self.of(it) is Kind.CONSTANT or type(it) is tuple for it in list(value)
-        ):
+        key_types = set(map(type, value)) if isinstance(value, dict | FrozenDict) else ()
+        if not all(it is tuple or self._of_class(it) is Kind.CONSTANT for it in key_types):
             return False
         if SCALARS.issuperset(map(type, items)):
             return True

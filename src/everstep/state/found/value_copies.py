@@ -48,8 +48,8 @@ def _cloned_if_small(tensor: torch.Tensor) -> torch.Tensor:
 def _nested_copy(value: Any) -> Any:
     """Copy the containers within a value too. Of a long list, only the last items may still change."""
     value = shallow_copy(value)
-    if isinstance(value, list | dict):
-        is_list = isinstance(value, list)
+    is_list = isinstance(value, list)
+    if is_list or (isinstance(value, dict) and not SCALARS.issuperset(map(type, value.values()))):
         for key in range(len(value))[-LIST_ITEMS_MAX:] if is_list else value:
             if isinstance(value[key], list | dict | set):
                 value[key] = _nested_copy(value[key])
