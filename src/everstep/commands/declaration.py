@@ -6,7 +6,7 @@ with `print_line`. cli.py lists the subcommands, and builds the argparse parser 
 
 import sys
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -76,3 +76,12 @@ def nonempty_path(text: str) -> Path:
 def print_line(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
+
+
+def aligned(rows: Sequence[Sequence[str]], to_right: Collection[str] = ()) -> Iterator[str]:
+    """Yield the lines of a table. Its first row names the columns, and so does `to_right`."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    pads = [str.rjust if name in to_right else str.ljust for name in rows[0]]
+    for row in rows:
+        cells = zip(pads, row, widths, strict=True)
+        yield "  ".join(pad(cell, width) for pad, cell, width in cells).rstrip()

@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from everstep.commands.declaration import aligned
 from everstep.commands.keyboard import single_keys
 from everstep.core.commands import option_words
 from everstep.core.job_mode import WORLD
@@ -67,14 +68,9 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
     for group in summary["groups"][:rows_max]:
         rows.append(_cells_of(group, summary))
         colours.append(_colour_of(group))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
-    for row, colour in zip(rows, colours, strict=True):
-        cells = [
-            cell.rjust(cell_width) if column in RIGHT_ALIGNED else cell.ljust(cell_width)
-            for column, cell, cell_width in zip(COLUMNS, row, widths, strict=True)
-        ]
-        line = _truncate("  ".join(cells).rstrip(), width)
+    for row, colour in zip(aligned(rows, RIGHT_ALIGNED), colours, strict=True):
+        line = _truncate(row, width)
         lines.append(f"{colour}{line}{RESET_COLOUR}" if colour and sys.stdout.isatty() else line)
     return "\n".join(lines)
 
@@ -188,9 +184,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 summary["script"],
             )
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
-    return "\n".join(_truncate(line, width) for line in lines)
+    return "\n".join(_truncate(line, width) for line in aligned(rows))
 
 
 def day_and_time(at: float) -> str:

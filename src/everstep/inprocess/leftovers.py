@@ -6,6 +6,8 @@ import traceback
 
 import torch
 
+from everstep.core.error_kinds import chain_of
+
 # With more objects than this, a collection takes several milliseconds, so `gc.freeze` pays off.
 OBJECTS_MAX = 10_000
 
@@ -15,12 +17,8 @@ def clear_frames(error: BaseException | None) -> None:
 
     Those variables would keep the model and the process groups alive.
     """
-    # An error may be its own cause, as after `raise error from error`.
-    cleared: set[int] = set()
-    while error is not None and id(error) not in cleared:
-        cleared.add(id(error))
-        traceback.clear_frames(error.__traceback__)
-        error = error.__cause__ or error.__context__
+    for each in chain_of(error):
+        traceback.clear_frames(each.__traceback__)
 
 
 def collect_garbage() -> None:

@@ -5,6 +5,7 @@ interrupt.py uses it to say where the function hangs, and to see whether it may 
 
 import sys
 import threading
+import traceback
 from types import CodeType, FrameType
 from typing import NamedTuple
 
@@ -36,13 +37,9 @@ def main_frame() -> FrameType | None:
 
 def main_stack() -> list[StackEntry]:
     """Return the main thread's calls, innermost first. Any thread may call this."""
-    calls = []
     frame = main_frame()
-    while frame is not None:
-        code = frame.f_code
-        calls.append(StackEntry(code.co_filename, str(frame.f_lineno), code.co_name))
-        frame = frame.f_back
-    return calls
+    stack = () if frame is None else traceback.walk_stack(frame)
+    return [StackEntry(it.f_code.co_filename, str(line), it.f_code.co_name) for it, line in stack]
 
 
 def position_of(calls: list[StackEntry]) -> Position:

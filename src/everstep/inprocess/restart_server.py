@@ -17,7 +17,6 @@ import secrets
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -37,7 +36,9 @@ from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import PeerCredentials
+from everstep.net.sockets import hang_up
 from everstep.net.tcp_options import set_tcp_options
+from everstep.net.threads import start_daemon
 from everstep.settings.config import GroupSettings, job_token
 from everstep.settings.hosts import is_loopback
 from everstep.settings.worker_environment import master_address
@@ -84,10 +85,7 @@ class Link:
         self.host = host
         self._sock = sock
         self._on_message = on_message
-        self._thread = threading.Thread(
-            target=self._receive_messages, name="everstep-restartable-link", daemon=True
-        )
-        self._thread.start()
+        self._thread = start_daemon("everstep-restartable-link", self._receive_messages)
 
     def send(self, message: FromRank) -> None:
         # The receiving thread reports a lost connection.
@@ -95,8 +93,7 @@ class Link:
             self._sock.sendall(frame(message))
 
     def close(self) -> None:
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
+        hang_up(self._sock)
         self._thread.join()
         self._sock.close()
 

@@ -20,7 +20,6 @@ import logging
 import signal
 import socket
 import ssl
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import NoReturn
 
@@ -46,6 +45,7 @@ from everstep.lighthouse.listener import (
 from everstep.lighthouse.own_port import bind_socket, cannot_listen, tls_context
 from everstep.link.websocket.server import LinkServer
 from everstep.net import fork_guard
+from everstep.net.threads import start_daemon
 from everstep.settings.config import LighthouseSettings
 
 START_TIMEOUT_S = 30.0
@@ -292,8 +292,7 @@ def running_on_thread(
                 raise
             ready.set_exception(error)
 
-    thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
-    thread.start()
+    thread = start_daemon("everstep-lighthouse", thread_main)
     ask_to_stop = ready.result(START_TIMEOUT_S)
     try:
         yield

@@ -32,7 +32,15 @@ from everstep.core.failover.messages import ClusterMessage
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet, host_and_port
 from everstep.link.websocket.dial import describe_error
 from everstep.net import frames
-from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, NotProven, PeerCredentials
+from everstep.net.peer_auth import (
+    CALLER,
+    HANDSHAKE_S,
+    LISTENER,
+    MAC_BYTES,
+    NONCE_BYTES,
+    NotProven,
+    PeerCredentials,
+)
 from everstep.net.tcp_options import set_tcp_options
 
 REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -53,9 +61,6 @@ QUEUED_MAX = 8
 HANDSHAKES_MAX = 1024
 # The failures of this many addresses are remembered. Each replaced machine adds an address.
 FAILURES_MAX = 4096
-
-_CALLER = b"everstep caller"
-_LISTENER = b"everstep listener"
 _decoder = msgspec.msgpack.Decoder(ClusterMessage)
 
 
@@ -156,9 +161,9 @@ class ClusterLinks:
         listeners_nonce = await reader.readexactly(NONCE_BYTES)
         callers_nonce = secrets.token_bytes(NONCE_BYTES)
         nonces = listeners_nonce, callers_nonce
-        connection.writer.write(callers_nonce + self._proof(_CALLER, nonces))
+        connection.writer.write(callers_nonce + self._proof(CALLER, nonces))
         proof = await reader.readexactly(MAC_BYTES)
-        if not hmac.compare_digest(proof, self._proof(_LISTENER, nonces)):
+        if not hmac.compare_digest(proof, self._proof(LISTENER, nonces)):
             raise NotProven("the agent there has a different job token or --rdzv-id")
 
     def _note_failure(self, address: str, error: BaseException) -> None:
@@ -201,10 +206,10 @@ class ClusterLinks:
         callers_nonce = await reader.readexactly(NONCE_BYTES)
         nonces = listeners_nonce, callers_nonce
         proof = await reader.readexactly(MAC_BYTES)
-        if not hmac.compare_digest(proof, self._proof(_CALLER, nonces)):
+        if not hmac.compare_digest(proof, self._proof(CALLER, nonces)):
             connection.writer.write(bytes(MAC_BYTES))
             raise NotProven("refused")
-        connection.writer.write(self._proof(_LISTENER, nonces))
+        connection.writer.write(self._proof(LISTENER, nonces))
 
     # ---- both
 

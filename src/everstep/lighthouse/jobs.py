@@ -150,10 +150,8 @@ class Jobs:
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
         """Return the job's due alarms, and mark them as sent. An unknown job raises LookupError."""
-        status = self._status_of(job_id)
-        if status is None:
-            raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
-        summary = self._summarize(job_id, status, ALARM_ROWS_MAX)
+        self._require_job(job_id)
+        summary = self._summarize(job_id, self._status_of(job_id) or {}, ALARM_ROWS_MAX)
         return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary, time.monotonic())
 
     def measure(self, job_id: str, asker: str, *, is_last: bool) -> measurement.Answer:

@@ -104,7 +104,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     from everstep.errors import ConfigError, needs_correction
 
     extra = {
-        "py_callstack": _shortened(stack),
+        "py_callstack": shortened(stack),
         "timestamp": str(raised_at_ns // 10**9),
         # These keys are ours, and torch ignores them.
         "everstep_kind": classify_error(error).name,
@@ -113,7 +113,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
         "everstep_is_exit": type(error) is SystemExit,
     }
     content = {
-        "message": {"message": _shortened(f"{type(error).__name__}: {error}"), "extraInfo": extra}
+        "message": {"message": shortened(f"{type(error).__name__}: {error}"), "extraInfo": extra}
     }
     new_path = f"{path}.new"
     # The disk may be full. The traceback is on stderr, too.
@@ -124,9 +124,10 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
         os.replace(new_path, path)
 
 
-def _shortened(text: str) -> str:
-    half = TEXT_CHARS_MAX // 2
-    return text if len(text) <= TEXT_CHARS_MAX else f"{text[:half]} … {text[-half:]}"
+def shortened(text: str, chars_max: int = TEXT_CHARS_MAX) -> str:
+    """Cut a long text in the middle: its start has the problem, and its end the remedy."""
+    half = chars_max // 2
+    return text if len(text) <= chars_max else f"{text[:half]} … {text[-half:]}"
 
 
 class Hang(Exception):

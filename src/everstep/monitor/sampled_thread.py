@@ -2,6 +2,7 @@
 
 import sys
 import threading
+import traceback
 from types import FrameType
 
 from everstep.core.hangs.stacks import OURS, frames_wait, is_library, is_standard_library
@@ -57,8 +58,4 @@ class SampledThread:
     def _frames(self) -> list[FrameType]:
         """Return the thread's frames, the innermost first."""
         frame = sys._current_frames().get(self._ident)
-        frames = []
-        while frame is not None:
-            frames.append(frame)
-            frame = frame.f_back
-        return frames
+        return [] if frame is None else [it for it, _ in traceback.walk_stack(frame)]

@@ -20,6 +20,7 @@ import msgspec
 
 from everstep.net.frames import IllegalFrame, take_message
 from everstep.net.gate import Gate
+from everstep.net.sockets import hang_up
 
 # The limit for the partly received frames of all peers together, and for each peer's send queue.
 BUFFERED_BYTES_MAX = 256 * 1024 * 1024
@@ -237,5 +238,4 @@ def _shut_down(connection: Connection) -> None:
     this socket, and then does so.
     """
     connection.unsent.clear()
-    with contextlib.suppress(OSError):
-        connection.sock.shutdown(socket.SHUT_RDWR)
+    hang_up(connection.sock)

@@ -112,6 +112,13 @@ def is_open(opened: OpenSocket) -> bool:
         return False
 
 
+def hang_up(sock: socket.socket | None) -> None:
+    """Shut down both directions, so that whoever waits on the socket wakes. It may have ended."""
+    if sock is not None:
+        with contextlib.suppress(OSError):
+            sock.shutdown(socket.SHUT_RDWR)
+
+
 def shut_down(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
     """Shut down each connected socket, so that whoever waits on it wakes at once.
 

@@ -40,10 +40,11 @@ from everstep.replica_groups.checkpoints.schedule import Schedule
 from everstep.replica_groups.checkpoints.slices import Exchange
 from everstep.replica_groups.checkpoints.time_limit import call_with_timeout
 from everstep.replica_groups.checkpoints.tree import StateCopy
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 from everstep.replica_groups.engine.member.rank_exchange import Posted
 from everstep.replica_groups.engine.member.runtime import WAIT_SLICE_S
 from everstep.replica_groups.engine.saving.committed_state import NotCommitted
-from everstep.replica_groups.engine.state.live_state import Checkpoints, Election, Members, Reading
+from everstep.replica_groups.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.replica_groups.manager import Manager, engine_of
 from everstep.settings.checks import check_count, check_flag
 from everstep.settings.spelling import warning_about_path
@@ -215,7 +216,9 @@ class Checkpointer(Checkpoints):
     def read_early(self, own: Mapping[str, object]) -> dict[str, object] | None:
         return resuming.read_early(self._storage, self._rank, own)
 
-    def check_shared(self, name: str, folders: Mapping[str, str], members: Members) -> None:
+    def check_shared(
+        self, name: str, folders: Mapping[str, str], members: ProcessGroupWithVotes
+    ) -> None:
         shared_folder.check(self._storage, files.digest_of(name.encode()), folders, members)
         self._late_check = None
 

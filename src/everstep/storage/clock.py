@@ -4,6 +4,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from everstep.net.threads import start_daemon
+
 # `Ticker.stop` waits this long for the last call, which is one request to a storage.
 STOP_TIMEOUT_S = 5.0
 
@@ -20,10 +22,7 @@ class Ticker:
         self._thread: threading.Thread | None = None
 
     def start(self, delay_s: float = 0.0) -> None:
-        self._thread = threading.Thread(
-            target=self._run, args=(delay_s,), name="everstep-heartbeat", daemon=True
-        )
-        self._thread.start()
+        self._thread = start_daemon("everstep-heartbeat", self._run, delay_s)
 
     def hurry(self) -> None:
         """Have the next call come at once."""
@@ -56,7 +55,7 @@ class Clock:
         time.sleep(seconds)
 
     def start_thread(self, name: str, function: Callable[[], None]) -> None:
-        threading.Thread(target=function, name=name, daemon=True).start()
+        start_daemon(name, function)
 
     def ticker(self, every_s: float, tick: Callable[[], None], end: Callable[[], None]) -> Ticker:
         return Ticker(every_s, tick, end)

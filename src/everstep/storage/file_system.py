@@ -20,7 +20,7 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, Self
 
 from everstep.errors import ConfigError
 from everstep.net.file_sync import sync_file, sync_folder
@@ -149,7 +149,7 @@ class Storage:
         self._file_system: Any = None
         self._root = self.url.rstrip("/")
 
-    def open(self) -> None:
+    def open(self) -> Self:
         """Find the file system that the URL names. Raises ConfigError if fsspec cannot.
 
         Otherwise the first call does that, on the thread that makes it.
@@ -158,6 +158,7 @@ class Storage:
             self._open()
         except WrongSetup as error:
             raise ConfigError(f"checkpoints cannot be written to {self.url}: {error}") from error
+        return self
 
     def _open(self) -> None:
         import fsspec  # type: ignore[import-untyped]

@@ -3,6 +3,8 @@
 import threading
 from collections.abc import Callable, Iterable, Sized
 
+from everstep.net.threads import start_daemon
+
 # S3's client has ten connections, and an agent's heartbeats need the other two.
 THREADS = 8
 
@@ -33,12 +35,7 @@ def in_parallel[Item, Result](
             errors.append(error)
 
     count = min(threads, len(items)) if isinstance(items, Sized) else threads
-    helpers = [
-        threading.Thread(target=work, name="everstep-storage-call", daemon=True)
-        for _ in range(count - 1)
-    ]
-    for thread in helpers:
-        thread.start()
+    helpers = [start_daemon("everstep-storage-call", work) for _ in range(count - 1)]
     work()
     for thread in helpers:
         thread.join()

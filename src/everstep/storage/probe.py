@@ -125,8 +125,7 @@ def _storage_with(probe: str, storage: Storage, rank: int, leader_url: str) -> S
     """Return `storage` if it has the probe, or else the storage of rank 0, at `leader_url`."""
     if probe in storage.list():
         return storage
-    leader_storage = Storage(leader_url, storage.retry_s)
-    leader_storage.open()
+    leader_storage = Storage(leader_url, storage.retry_s).open()
     if probe not in leader_storage.list():
         raise ConfigError(
             f"rank {rank} does not see what rank 0 writes into {leader_url}. The ranks "

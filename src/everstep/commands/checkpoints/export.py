@@ -201,8 +201,7 @@ def _import(module: str) -> None:
 
 def _open_directory(output: _Output, *, is_written: bool = True) -> Storage:
     """Make the output's directory if necessary. Raise ConfigError if its file exists."""
-    storage = Storage(output.directory, RETRY_S)
-    storage.open()
+    storage = Storage(output.directory, RETRY_S).open()
     storage.make_root()
     taken = [it for it in storage.names() if it == METADATA or shards.is_file_of(it, output.name)]
     if taken and is_written:

@@ -11,7 +11,7 @@ import msgspec
 
 from everstep.commands.checkpoints.progress import Progress
 from everstep.commands.checkpoints.summaries import SkipSummary, Summary, summarize_each
-from everstep.commands.declaration import print_line
+from everstep.commands.declaration import aligned, print_line
 from everstep.core.memory.parts import CheckpointKind, PartId
 from everstep.core.status.explanation import one_line, size_text, span
 from everstep.core.url_logins import without_login
@@ -159,14 +159,7 @@ def _table(summaries: list[Summary], location: str) -> str:
     if all(it.training in (None, CURRENT) for it in summaries):
         at = _COLUMNS.index("training")
         rows = [row[:at] + row[at + 1 :] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = [
-        "  ".join(
-            cell.rjust(width) if column in _RIGHT_ALIGNED else cell.ljust(width)
-            for column, cell, width in zip(rows[0], row, widths, strict=True)
-        ).rstrip()
-        for row in rows
-    ]
+    lines = list(aligned(rows, _RIGHT_ALIGNED))
     reasons = [
         one_line(f"{at}: {it.reason}")
         for it, at in zip(summaries, folders, strict=True)

@@ -1,39 +1,25 @@
-"""Follows where a job is in its loop over epochs, and puts that into words."""
+"""Puts where a job is in its loop over epochs into its summary, and into words."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.messages import LoopProgress
 
-# A job's summary, or the part of it that comes from `LoopPosition.status`.
+# A job's summary, or the part of it that comes from `loop_entries`.
 Summary = Mapping[str, Any]
 
 # The commands and agents of release 0.10 read these keys of "loop".
 _NO_BATCH = {"batch": 0, "batches": 0}
 
 
-class LoopPosition:
-    """The position that the members at the job's newest step have reported."""
-
-    def __init__(self) -> None:
-        self._loop: LoopProgress | None = None
-
-    def record_progress(self, loop: LoopProgress | None, *, is_new_step: bool) -> None:
-        # A group that has just rejoined may not know its position yet.
-        if loop is not None or is_new_step:
-            self._loop = loop
-
-    def status(self) -> dict[str, object]:
-        """Return entries of the job's summary, as plain JSON values."""
-        loop = self._loop
-        return {
-            "loop": None
-            if loop is None
-            else {"epoch": loop.epoch, "epochs": loop.epochs} | _NO_BATCH,
-            # The commands and agents of release 0.10 read these two keys.
-            "uncounted_steps": 0,
-            "resumed_epoch": 0,
-        }
+def loop_entries(loop: LoopProgress | None) -> dict[str, object]:
+    """Return entries of the job's summary, as plain JSON values."""
+    return {
+        "loop": None if loop is None else {"epoch": loop.epoch, "epochs": loop.epochs} | _NO_BATCH,
+        # The commands and agents of release 0.10 read these two keys.
+        "uncounted_steps": 0,
+        "resumed_epoch": 0,
+    }
 
 
 def step_of_script(summary: Summary) -> str:

@@ -11,9 +11,9 @@ import msgspec
 from everstep.core.full_speed import FullSpeed
 from everstep.core.ledger import JobTime
 from everstep.core.losses import Loss
-from everstep.core.messages import Heartbeat
+from everstep.core.messages import Heartbeat, LoopProgress
 from everstep.core.status.job_anomalies import JobAnomalies
-from everstep.core.status.loop_position import LoopPosition
+from everstep.core.status.loop_position import loop_entries
 from everstep.core.status.loss_curve import LossCurve
 from everstep.core.status.saves import Saves
 from everstep.core.status.stall_time import STALLED_S, StallTime
@@ -77,7 +77,8 @@ class TrainingStats:
         self._full_speed = FullSpeed()
         self.saves = Saves()
         self.anomalies = JobAnomalies()
-        self._position = LoopPosition()
+        # The position that the members at the job's newest step have reported.
+        self._loop: LoopProgress | None = None
         self.losses = LossCurve()
         self.stalls = StallTime()
         self._starts = Starts()
@@ -168,9 +169,10 @@ class TrainingStats:
             self._first_step = beat.step
             self._recent.clear()
             self._points.clear()
-            self._position = LoopPosition()
-        if beat.step >= self._step:
-            self._position.record_progress(beat.loop, is_new_step=beat.step > self._step)
+            self._loop = None
+        # A group that has just rejoined may not know its position yet.
+        if beat.step > self._step or (beat.step == self._step and beat.loop is not None):
+            self._loop = beat.loop
         if beat.step > self._step:
             lost_s = self._current_stall_s(now) if now > self._stepped_at + STALLED_S else 0.0
             self.stalls.note_step(lost_s, self._job_time, now)
@@ -248,7 +250,7 @@ class TrainingStats:
             "saves_to": self.saves.folder,
             "save_failure": self.saves.failure(now),
             **self.anomalies.status(self._step),
-            **self._position.status(),
+            **loop_entries(self._loop),
             "time": msgspec.structs.asdict(self._job_time),
             "stalls": self.stalls.status(now) | {"current_s": self._current_stall_s(now)},
             "starts": self._starts.status(now),

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
 from everstep.launcher.health.node_health import Finding, Subject
+from everstep.net.threads import start_daemon
 from everstep.settings.spelling import OFF
 
 COMMAND_TIMEOUT_S = 120.0
@@ -129,9 +130,7 @@ class NodeHealth:
                 return fault
         elif not self._is_background_check_pending:
             self._is_background_check_pending = True
-            threading.Thread(
-                target=self._check_in_background, name="everstep-health", daemon=True
-            ).start()
+            start_daemon("everstep-health", self._check_in_background)
         try:
             return _run_command(self._command, self._environment) if self._command else ""
         except OSError as error:

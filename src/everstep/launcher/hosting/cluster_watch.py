@@ -22,6 +22,7 @@ from everstep.lighthouse.failover import ClusterView, FailoverNode
 from everstep.link.discovery import known_nodes
 from everstep.link.discovery.known_nodes import KnownNodes
 from everstep.link.websocket.dial import LinkTarget
+from everstep.net.threads import start_daemon
 
 POLL_S = 0.25
 # Voters change one at a time, so they are logged only after this many polls without a change.
@@ -93,8 +94,7 @@ class ClusterWatch:
             while not stop.wait(POLL_S):
                 self._poll(self._node.cluster_view())
 
-        thread = threading.Thread(target=watch, name="everstep-cluster-watch", daemon=True)
-        thread.start()
+        thread = start_daemon("everstep-cluster-watch", watch)
         try:
             yield
         finally:

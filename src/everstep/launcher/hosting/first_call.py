@@ -10,7 +10,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import socket
-import threading
 from collections.abc import Callable, Iterator
 
 from everstep.core.failover.cluster_inputs import NoAnswer
@@ -19,6 +18,7 @@ from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import run_until_complete
 from everstep.lighthouse.cluster_links import ClusterLinks
 from everstep.lighthouse.proxy import Proxy
+from everstep.net.threads import start_daemon
 
 
 class _HangUp(asyncio.Protocol):
@@ -48,10 +48,7 @@ def answering_calls(
         await proxy.close()
         await links.close()
 
-    thread = threading.Thread(
-        target=run_until_complete, args=(answer,), name="everstep-first-call", daemon=True
-    )
-    thread.start()
+    thread = start_daemon("everstep-first-call", run_until_complete, answer)
     try:
         yield
     finally:

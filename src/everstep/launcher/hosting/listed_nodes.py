@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from everstep.core.failover.messages import JobPhase
 from everstep.lighthouse.failover import ClusterView, FailoverNode
 from everstep.link.discovery.nodes_file import NODES_MAX, NodesFile, NodesFileFailed
+from everstep.net.threads import start_daemon
 
 POLL_S = 0.5
 # A starting agent waits this long for the storage, and then looks for the job without the file.
@@ -57,8 +58,7 @@ class ListedNodes:
                 self._poll()
                 stop.wait(POLL_S)
 
-        thread = threading.Thread(target=keep_up, name="everstep-listed-nodes", daemon=True)
-        thread.start()
+        thread = start_daemon("everstep-listed-nodes", keep_up)
         try:
             if not self._has_tried.wait(FIRST_READ_TIMEOUT_S):
                 log.warning(

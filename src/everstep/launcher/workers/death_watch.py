@@ -24,6 +24,7 @@ from everstep.monitor.life_mutex import wait_for_release
 from everstep.monitor.page import Words
 from everstep.monitor.processes import has_signal, in_group, process, read_stat
 from everstep.net.memory_file import oom_kills
+from everstep.net.threads import start_daemon
 
 _CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
 
@@ -121,12 +122,7 @@ class WatchedProcess:
         once the worker is reaped. Each callback is called once, must be quick, and must not raise.
         `page` is the memory that the worker shares with the rank monitor, if there is one.
         """
-        threading.Thread(
-            target=self._wait_for_exit,
-            args=(on_death, on_exit, page),
-            name=f"everstep-exit-{self.pid}",
-            daemon=True,
-        ).start()
+        start_daemon(f"everstep-exit-{self.pid}", self._wait_for_exit, on_death, on_exit, page)
 
     def signal(self, number: int) -> None:
         """Send a signal to the worker alone, and not to children such as its DataLoader's."""

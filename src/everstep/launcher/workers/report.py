@@ -26,6 +26,7 @@ from everstep.exit_codes import ExitCode
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
 from everstep.launcher.workers.worker_logs import WorkerFiles
+from everstep.monitor.error_file import shortened
 
 # torch's `@record` writes an exception's message twice, and in full.
 ERROR_BYTES_MAX = 64 << 20
@@ -182,7 +183,7 @@ def read_error(path: str) -> Raised | None:
             kind = None
             extra = {}
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
-        stack = "\n".join(_cut(line, LINE_CHARS_MAX) for line in str(stack).split("\n"))
+        stack = "\n".join(shortened(line, LINE_CHARS_MAX) for line in str(stack).split("\n"))
         is_config_error = extra.get("everstep_is_config_error") is True
         # The remedy of a ConfigError may be anywhere in its message.
         chars_max = LINE_CHARS_MAX if is_config_error else CAUSE_CHARS_MAX
@@ -244,14 +245,8 @@ def _cause_line(message: str, where: str, chars_max: int = CAUSE_CHARS_MAX) -> s
     """Return the line that tells people of an exception, and where in the script it was raised."""
     if message.isdigit():
         message = f"exit code {message}"
-    message = _cut(message, chars_max)
+    message = shortened(message, chars_max)
     return f"{message}, {where}" if where else message
-
-
-def _cut(text: str, chars_max: int) -> str:
-    """Cut a long text in the middle: its start has the problem, and its end the remedy."""
-    half = chars_max // 2
-    return text if len(text) <= chars_max else f"{text[:half]} … {text[-half:]}"
 
 
 def failure_table(name: str, failures: Sequence[Failure]) -> str:

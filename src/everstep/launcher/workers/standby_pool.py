@@ -37,6 +37,7 @@ from everstep.launcher.workers.interpreter import (
     WorkerNotStarted,
 )
 from everstep.net.memory_file import free_memory_bytes
+from everstep.net.threads import start_daemon
 
 # This is long, since thousands of interpreters may load from a shared file system at once.
 IMPORT_TIMEOUT_S = 600.0
@@ -257,9 +258,7 @@ class StandbyPool:
     def _load_in(self, seconds: float) -> None:
         """Have the missing standbys loaded after this delay, which replaces any earlier one."""
         if self._load_at is None:
-            threading.Thread(
-                target=self._load_missing, name="everstep-standby", daemon=True
-            ).start()
+            start_daemon("everstep-standby", self._load_missing)
         self._load_at = time.monotonic() + seconds
         self._changed.notify()
 

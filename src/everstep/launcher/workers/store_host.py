@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from everstep.core.types import joined
 from everstep.errors import ConfigError
 from everstep.monitor.stop_signals import stop_signals
+from everstep.net.threads import start_daemon
 from everstep.settings.hosts import is_ipv6, is_loopback
 
 ANY_PORT = 0
@@ -136,9 +137,7 @@ class StoreHost:
                 # Ctrl-C must not reach the new process.
                 start_new_session=True,
             )
-        threading.Thread(
-            target=self._watch, args=(self._process,), name="everstep-store", daemon=True
-        ).start()
+        start_daemon("everstep-store", self._watch, self._process)
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         code = process.wait()

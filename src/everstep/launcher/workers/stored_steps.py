@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from everstep.core.memory.choice import Choice
 from everstep.core.memory.parts import CheckpointId
+from everstep.net.threads import start_daemon
 
 # An exiting agent waits this long for the file. It is one line, so this need not scale.
 EXIT_WAIT_S = 10.0
@@ -40,10 +41,7 @@ class StoredSteps:
         self._noted.update(new)
         if new or self._latest_write is None:
             lines = "".join(f"{checkpoint.step}\n" for checkpoint in new)
-            self._latest_write = threading.Thread(
-                target=_append, args=(self._path, lines), name="everstep-stored-steps", daemon=True
-            )
-            self._latest_write.start()
+            self._latest_write = start_daemon("everstep-stored-steps", _append, self._path, lines)
 
     def wait(self) -> None:
         if self._latest_write is not None:

@@ -5,13 +5,13 @@ core/stragglers/ says what is measured. The StepWatch sends the reports along wi
 
 import logging
 import queue
-import threading
 import time
 
 from everstep.core.stragglers.messages import NodeClocks, RankWindow, SampleSteps
 from everstep.launcher.workers.gpu_clocks import read_clocks
 from everstep.monitor.page import Words
 from everstep.monitor.sampler_probe import SamplerProbe
+from everstep.net.threads import start_daemon
 
 log = logging.getLogger("everstep.monitor")
 
@@ -53,7 +53,7 @@ class StragglerWatch:
         if request.wants_clocks and not self._is_reading_clocks:
             self._is_reading_clocks = True
             # nvidia-smi may hang, which must not stop the reports of the steps.
-            threading.Thread(target=self._read_clocks, name="everstep-clocks", daemon=True).start()
+            start_daemon("everstep-clocks", self._read_clocks)
 
     def _read_clocks(self) -> None:
         self._clocks.put(read_clocks())

@@ -232,9 +232,6 @@ class WorkerLogs:
 
     def close_passed_descriptors(self) -> None:
         """Close the agent's copies of the descriptors, now that the workers have theirs."""
-        self._close_write_ends()
-
-    def _close_write_ends(self) -> None:
         for fd in self._write_ends:
             os.close(fd)
         self._write_ends.clear()
@@ -245,7 +242,7 @@ class WorkerLogs:
         A worker's leftover child process may keep a stream open, so the wait has a timeout.
         """
         # A stream ends only when the agent's write end is closed too, so close any that are left.
-        self._close_write_ends()
+        self.close_passed_descriptors()
         deadline = time.monotonic() + DRAIN_TIMEOUT_S
         for stream in self._streams:
             stream.join(max(0.0, deadline - time.monotonic()))

@@ -9,7 +9,6 @@ or its checkpoints' folder.
 import contextlib
 import http.client
 import queue
-import threading
 import time
 from collections.abc import Sequence
 from urllib.parse import urlencode, urlsplit
@@ -17,6 +16,7 @@ from urllib.parse import urlencode, urlsplit
 from everstep.errors import ConfigError
 from everstep.link.api.http_requests import connect
 from everstep.link.websocket.dial import LinkTarget
+from everstep.net.threads import start_daemon
 
 # The answer of /healthz?history=NAME if a connected group holds that history's state.
 TRAINS = "trains\n"
@@ -39,7 +39,7 @@ def where_it_trains(history: str, urls: Sequence[str], own: LinkTarget) -> str |
     asked = urls[:ASKED_MAX]
     # The lookup of a name has no timeout, so nobody waits for these threads.
     for url in asked:
-        threading.Thread(target=ask, args=(url,), name="everstep-liveness", daemon=True).start()
+        start_daemon("everstep-liveness", ask, url)
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     with contextlib.suppress(queue.Empty):
         for _ in asked:

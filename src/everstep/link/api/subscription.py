@@ -34,6 +34,7 @@ from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link.api.http_requests import check_that_a_lighthouse_answers, connect, request
 from everstep.link.websocket.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error
 from everstep.net import fork_guard
+from everstep.net.sockets import hang_up
 from everstep.net.tcp_options import set_tcp_options
 from everstep.settings.checks import one_or_several
 
@@ -97,9 +98,7 @@ class Subscription:
         """Stop the iteration, even if it is blocked. Unread events are dropped."""
         self._closed.set()
         self._queue.shutdown(immediate=True)
-        if self._socket is not None:
-            with contextlib.suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)
+        hang_up(self._socket)
         if self._thread.ident is not None:
             self._thread.join(CONNECT_TIMEOUT_S)
 

@@ -45,7 +45,7 @@ def remember(known: KnownNodes) -> None:
 def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
     """Return the job's saved addresses. Without a readable file, the result has no voters."""
     with contextlib.suppress(ConfigError):
-        if (known := _read(_path(job_id, endpoints))) is not None:
+        if (known := local_lighthouses.read_json(_path(job_id, endpoints), KnownNodes)) is not None:
             return known
     return KnownNodes(job_id=job_id, endpoints=endpoints)
 
@@ -58,7 +58,8 @@ def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
     addresses = {each.removeprefix("http://") for each in url.split(",")}
     # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):
-        for known in map(_read, local_lighthouses.newest_files("*.nodes")):
+        for path in local_lighthouses.newest_files("*.nodes"):
+            known = local_lighthouses.read_json(path, KnownNodes)
             if known is None or known.job_id != job_id:
                 continue
             # When a job ends, its file stays, but its voters are removed from it.
@@ -71,10 +72,3 @@ def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
 def _path(job_id: str, endpoints: tuple[str, ...]) -> Path:
     digest = hashlib.sha256(msgspec.json.encode([job_id, endpoints])).hexdigest()[:16]
     return local_lighthouses.path_in_folder(f"{digest}.nodes")
-
-
-def _read(path: Path) -> KnownNodes | None:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=KnownNodes)
-    except OSError, msgspec.MsgspecError:
-        return None

@@ -119,7 +119,7 @@ def separate_lighthouses() -> list[LocalLighthouse]:
     paths = list(_folder().glob(_ENTRIES))
     with contextlib.suppress(ConfigError):
         paths += _home_folder(create=False).glob(_ENTRIES)
-    entries = filter(None, map(_read_entry, paths))
+    entries = filter(None, (read_json(path, LocalLighthouse) for path in paths))
     return list({it.url: it for it in entries if it.is_separate and _is_alive(it)}.values())
 
 
@@ -155,7 +155,7 @@ def find(url: str) -> LocalLighthouse | None:
         return next((entry for entry in entries if entry.is_separate), None)
     if not is_loopback(urlsplit(url).hostname or ""):
         return None
-    entry = _read_entry(_entry_path(url))
+    entry = read_json(_entry_path(url), LocalLighthouse)
     if entry is None or not _is_alive(entry):
         port = urlsplit(url).port
         entry = next((it for it in separate_lighthouses() if urlsplit(it.url).port == port), entry)
@@ -204,7 +204,7 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     """
     found: dict[object, LocalLighthouse] = {}
     for path in sorted(_folder().glob(_ENTRIES)):
-        entry = _read_entry(path)
+        entry = read_json(path, LocalLighthouse)
         if entry is None or entry.is_separate:
             continue
         if not entry.is_hosted_here and not _is_alive(entry):
@@ -416,8 +416,9 @@ def _write_temporary(path: Path, content: bytes) -> Path:
     return Path(name)
 
 
-def _read_entry(path: Path) -> LocalLighthouse | None:
+def read_json[T](path: Path, kind: type[T]) -> T | None:
+    """Return what the file holds, or None if it is missing or damaged."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=LocalLighthouse)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except OSError, msgspec.MsgspecError:
         return None

@@ -152,8 +152,7 @@ def _second_folder(checkpoint: Checkpoint) -> Checkpoint | None:
     if proof is None or not proof.is_kept or not step_folder.is_dir():
         return None
     for folder in sorted(step_folder.parent.parent.glob("everstep-final*-rank0-only")):
-        storage = Storage(folder, RETRY_S, makes_root=False)
-        storage.open()
+        storage = Storage(folder, RETRY_S, makes_root=False).open()
         other = Checkpoint(storage, step_folder.name, storage.list(step_folder.name))
         if other.is_complete and other.proof is not None and other.proof.history == proof.history:
             return other

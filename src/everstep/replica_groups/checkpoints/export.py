@@ -3,6 +3,7 @@
 This serves `everstep export` and `everstep checkpoints`, and changes nothing in the directory.
 """
 
+import contextlib
 import re
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -42,17 +43,13 @@ class WholeCheckpoint:
 
     @property
     def ranks(self) -> int:
-        try:
+        with self._reading():
             return self.checkpoint.ranks
-        except Damaged as damage:
-            raise self._unusable(damage) from None
 
     def objects(self) -> dict[str, bool]:
         """Return the names of rank 0's objects, and for each whether it is known to be a module."""
-        try:
+        with self._reading():
             return self.read_objects()
-        except Damaged as damage:
-            raise self._unusable(damage) from None
 
     def read_objects(self) -> dict[str, bool]:
         """Return `objects()`, but raise Damaged if rank 0's tree cannot be read."""
@@ -67,11 +64,9 @@ class WholeCheckpoint:
 
     def trained_keys(self, name: str) -> set[str]:
         """Return the plain keys of a module's parameters that rank 0 is known to have trained."""
-        try:
+        with self._reading():
             names = [name, name + _BUFFERS, name + _TRAINED]
             state: dict[str, Any] = build(with_only(self.checkpoint.manifest(0), names))
-        except Damaged as damage:
-            raise self._unusable(damage) from None
         if state.keys() != set(names):
             return set()
         # The flags are in the order of the parameters, in which tied weights count once. Under FSDP2
@@ -91,7 +86,7 @@ class WholeCheckpoint:
         # These are the tensors that have been read, by their names in the checkpoint.
         tensors: dict[str, torch.Tensor] = {}
         wrapped_by_us = set()
-        try:
+        with self._reading():
             for rank in range(self.checkpoint.ranks) if export.rank is None else [export.rank]:
                 export.on_rank(rank, self.checkpoint.ranks)
                 wanted = [*names, *(name + _BUFFERS for name in names)]
@@ -100,8 +95,6 @@ class WholeCheckpoint:
                     if (buffers := state.get(name + _BUFFERS)) is not None:
                         wrapped_by_us.add(name)
                     _merge(merged.setdefault(name, state[name]), state[name], name, buffers or ())
-        except Damaged as damage:
-            raise self._unusable(damage) from None
         if unknown := [name for name in names if name not in merged]:
             known = sorted(self.objects())
             raise ConfigError(f"the checkpoint has no state of {unknown}, only of {known}")
@@ -128,8 +121,13 @@ class WholeCheckpoint:
         self.checkpoint.fill(unread, export.on_read)
         return state
 
-    def _unusable(self, damage: Damaged) -> ConfigError:
-        return ConfigError(f"{self.url} is damaged: {damage}. Choose another one with --step")
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        try:
+            yield
+        except Damaged as damage:
+            text = f"{self.url} is damaged: {damage}. Choose another one with --step"
+            raise ConfigError(text) from None
 
 
 def all_checkpoints(location: str) -> list[WholeCheckpoint]:
@@ -179,15 +177,13 @@ def _is_foreign(checkpoint: Checkpoint) -> bool:
 
 
 def _open(location: str) -> tuple[Storage, Collection[str]]:
-    storage = Storage(location, RETRY_S)
-    storage.open()
+    storage = Storage(location, RETRY_S).open()
     return storage, storage.list_without_making()
 
 
 def _itself(storage: Storage) -> WholeCheckpoint:
     parent, _, folder = storage.url.rpartition("/")
-    around = Storage(parent or "/", RETRY_S)
-    around.open()
+    around = Storage(parent or "/", RETRY_S).open()
     return WholeCheckpoint(Checkpoint(around, folder, around.list(folder)))
 
 

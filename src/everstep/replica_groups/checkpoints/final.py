@@ -67,8 +67,7 @@ def write(folder: Path, paths: list[str]) -> str:
     if facts.is_partial:
         # The file holds only the state that belongs to rank 0 alone.
         folder = folder.with_name(f"{folder.name}-rank0-only")
-    storage = Storage(folder, RETRY_S)
-    storage.open()
+    storage = Storage(folder, RETRY_S).open()
     for file, its_facts in kept:
         _write_rank(storage, file, its_facts, writer)
     where = complete(folder)
@@ -103,8 +102,7 @@ def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> 
 
 def complete(folder: Path) -> str:
     """Make a checkpoint of the ranks' parts if all are there. Return text for people."""
-    storage = Storage(folder, RETRY_S)
-    storage.open()
+    storage = Storage(folder, RETRY_S).open()
     number = files.steps_among(storage.list())[0]
     step = files.step_folder("", number)
     plan, receipts = _parts_in(storage, step)

@@ -288,13 +288,8 @@ def _deletable_files(checkpoint: Checkpoint) -> list[str]:
 def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
     if checkpoint.is_noted_as_damaged:
         return _Kind.PROTECTED
-    try:
-        jobs = checkpoint.jobs()
-    except StorageFailed:
-        # StorageFailed is a ConfigError. But it says nothing about the checkpoint, so it must not
-        # be caught below.
-        raise
-    except Damaged, ConfigError:
+    jobs = _if_readable(checkpoint.jobs)
+    if jobs is None:
         return _Kind.PROTECTED
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
@@ -309,21 +304,22 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
 
 def _proof_of(checkpoint: Checkpoint) -> Proof | None:
     """Return the checkpoint's Proof, or None if it has none that this version can verify."""
-    try:
-        return checkpoint.proof
-    except StorageFailed:
-        raise
-    except Damaged, ConfigError:
-        return None
+    return _if_readable(lambda: checkpoint.proof)
 
 
 def _standing_of(checkpoint: Checkpoint) -> Standing | None:
     """Return the checkpoint's Standing, or None if this version cannot resume from it."""
     if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
         return None
+    return _if_readable(lambda: checkpoint.standing)
+
+
+def _if_readable[T](read: Callable[[], T]) -> T | None:
     try:
-        return checkpoint.standing
+        return read()
     except StorageFailed:
+        # StorageFailed is a ConfigError. But it says nothing about the checkpoint, so it must not
+        # be caught below.
         raise
     except Damaged, ConfigError:
         return None

@@ -62,8 +62,7 @@ class CheckpointFolder:
 
     @classmethod
     def open(cls, url: str) -> CheckpointFolder:
-        storage = Storage(url, RETRY_S)
-        storage.open()
+        storage = Storage(url, RETRY_S).open()
         try:
             storage.list_without_making()
         except StorageFailed as error:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from everstep.core.url_logins import without_login
 from everstep.errors import JobRefused, StepInterrupted
-from everstep.replica_groups.engine.state.live_state import Members
+from everstep.replica_groups.collectives.votes import ProcessGroupWithVotes
 from everstep.storage import probe
 from everstep.storage.file_system import Storage, StorageFailed
 
@@ -24,7 +24,9 @@ _NOT_SHARED = (
 )
 
 
-def check(storage: Storage, probe_id: str, folders: Mapping[str, str], members: Members) -> None:
+def check(
+    storage: Storage, probe_id: str, folders: Mapping[str, str], members: ProcessGroupWithVotes
+) -> None:
     """Raise JobRefused on all members if one of them does not see the first member's folder.
 
     `folders` has each member's URL by its group's name, in the members' order. A storage that is

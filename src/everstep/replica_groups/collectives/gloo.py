@@ -261,12 +261,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     def fds(self) -> list[int]:
         """List every socket of the group that is open now, including the listener."""
-        fds = self._sockets.fds()
-        if self.wires is not None:
-            fds += self.wires.fds()
-        if self._store_client is not None:
-            fds.append(self._store_client.fileno())
-        return [fd for fd in fds if fd >= 0]
+        return [fd for fd in self._sockets.fds() if fd >= 0] + super().fds()
 
     def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""

@@ -28,6 +28,7 @@ from everstep.net.sockets import (
     open_and_identify,
     shut_down,
 )
+from everstep.net.threads import call_later
 from everstep.torch_private import backends
 
 # An abort shuts down only the receiving side of a socket. The connection is kept open for this long
@@ -186,8 +187,5 @@ class GlooSockets:
     def close_duplicates_later(self, thread_name: str) -> None:
         """Have a timer call `close_duplicates` after LINGER_S, unless one was started before."""
         if self._duplicates and self.linger_timer is None:
-            linger = threading.Timer(LINGER_S, self.close_duplicates)
-            linger.daemon = True
-            linger.name = thread_name
-            linger.start()
-            self.linger_timer = linger
+            self.linger_timer = call_later(LINGER_S, self.close_duplicates)
+            self.linger_timer.name = thread_name

@@ -10,7 +10,6 @@ prevented.
 This has run on emulated GPUs only (docs/guides/gpu.md).
 """
 
-import logging
 from collections.abc import Mapping
 
 import torch
@@ -27,8 +26,6 @@ _TRUE_VALUES = ("1", "true", "t", "y", "yes")
 # then takes that algorithm's buffers from the driver. So the warm-up tries several sizes, up to
 # that of a full bucket of gradients.
 WARM_UP_BYTES = (4 << 10, 64 << 10, 1 << 20, 25 << 20)
-
-_log = logging.getLogger("everstep.collectives.nccl")
 
 
 class NcclProcessGroup(RebuiltProcessGroup):

@@ -37,6 +37,7 @@ from torch import Tensor
 
 from everstep.core.types import LocalProtocolError
 from everstep.errors import PeerLost, StepInterrupted
+from everstep.net.threads import start_daemon
 from everstep.replica_groups.collectives.alone import Alone
 from everstep.replica_groups.collectives.confirmation import Confirmations
 from everstep.replica_groups.collectives.membership import Membership
@@ -64,8 +65,7 @@ _log = logging.getLogger("everstep.collectives.nccl")
 
 def _run_on_helper(work: Callable[[], None], *, wait_s: float) -> None:
     """Run `work` on a thread of its own, and wait at most `wait_s` for it."""
-    helper = threading.Thread(target=work, name=HELPER_NAME, daemon=True)
-    helper.start()
+    helper = start_daemon(HELPER_NAME, work)
     helper.join(wait_s)
 
 
@@ -307,16 +307,6 @@ class NcclGroup(QuorumGroup[NcclWork]):
             # process would end with SIGABRT.
             _run_on_helper(last_reference.clear, wait_s=_FREE_TIMEOUT_S)
 
-    def fds(self) -> list[int]:
-        """List the connection to the store, and the wires.
-
-        NCCL does not tell which sockets are its own, so a forked child keeps those open.
-        """
-        fds = [] if self.wires is None else self.wires.fds()
-        if self._store_client is not None:
-            fds.append(self._store_client.fileno())
-        return [fd for fd in fds if fd >= 0]
-
     def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
         if self._nccl is not None and not isinstance(self._nccl, Alone):
@@ -361,9 +351,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
         condemn_with_script_groups(self)
-        confirmer = threading.Thread(target=self._confirm, name=HELPER_NAME, daemon=True)
-        confirmer.start()
-        self._confirmer = confirmer
+        self._confirmer = start_daemon(HELPER_NAME, self._confirm)
         if me.size > 1:
             if self.wires is not None and self._votes is not None:
                 self.wires.connect_beside(self._votes)
@@ -396,11 +384,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self.membership.rank == 0:
             # torch makes the id only within the call that connects, and that call may wait for the
             # other ranks. So another thread has to pick the id up, and pass it on.
-            sender = threading.Thread(
-                target=self._send_id, args=(store,), name=HELPER_NAME, daemon=True
-            )
-            sender.start()
-            self._id_sender = sender
+            self._id_sender = start_daemon(HELPER_NAME, self._send_id, store)
         else:
             backends.put_nccl_id(store, self._broadcast_from_rank_0(b""))
 

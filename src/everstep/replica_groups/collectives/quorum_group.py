@@ -122,12 +122,18 @@ class QuorumGroup[WorkT: Operation](ABC):
     def take_down(self) -> None:
         """Abort the group, and free its threads and descriptors."""
 
-    @abstractmethod
     def fds(self) -> list[int]:
         """List the descriptors that a forked child must release.
 
+        These are the connection to the store, and the wires. NCCL does not tell which sockets are
+        its own, so a forked child keeps those open.
+
         This runs in the child, so it must take no lock: a thread of the parent may have held it.
         """
+        fds = [] if self.wires is None else self.wires.fds()
+        if self._store_client is not None:
+            fds.append(self._store_client.fileno())
+        return [fd for fd in fds if fd >= 0]
 
     @abstractmethod
     def leak_in_child(self) -> None:

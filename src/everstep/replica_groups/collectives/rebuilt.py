@@ -26,6 +26,7 @@ from torch import Tensor
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.net import fork_guard
+from everstep.net.threads import start_daemon
 from everstep.replica_groups.collectives.membership import Membership
 from everstep.replica_groups.collectives.process_group import (
     Ended,
@@ -152,8 +153,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         group = self._current
         if group is None:
             raise LocalProtocolError("an operation before the first configure")
-        work: Work = group.allreduce(tensor, op)
-        return work
+        return group.allreduce(tensor, op)
 
     def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:  # noqa: ARG002
         group = self._current
@@ -162,8 +162,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         if self.size == 1:
             received.copy_(sent)
             return Ended()
-        work: Work = group.all_to_all(received, sent)
-        return work
+        return group.all_to_all(received, sent)
 
     @property
     def wires(self) -> Wires:
@@ -216,8 +215,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
 
     def _start_helper(self, run: Callable[[], None]) -> None:
         self._helpers = [helper for helper in self._helpers if helper.is_alive()]
-        helper = threading.Thread(target=run, name=self._helper_name, daemon=True)
-        helper.start()
+        helper = start_daemon(self._helper_name, run)
         self._helpers.append(helper)
 
     def _abandon_in_child(self) -> Iterable[int]:

@@ -27,7 +27,6 @@ board keeps the values in the order of their arrival, even after their senders h
     store    Gathered(values)                 at once: the board's values from index `start` on
 """
 
-import contextlib
 import select
 import socket
 import threading
@@ -45,6 +44,8 @@ from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import FrameTooLong, IllegalFrame, frame, read_message
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
+from everstep.net.sockets import hang_up
+from everstep.net.threads import start_daemon
 
 MEMBERS_MAX = QUORUM_SIZE_MAX
 # A member that asks for only some values gets a reply of its own, which must stay small.
@@ -129,10 +130,7 @@ class HostedStore:
         self._remove_fork_guard = fork_guard.guard(
             lambda: [self._stop_writer.fileno(), *gatherings.server.fds()]
         )
-        self._thread = threading.Thread(
-            target=gatherings.serve, args=(stop_reader,), name="everstep-store", daemon=True
-        )
-        self._thread.start()
+        self._thread = start_daemon("everstep-store", gatherings.serve, stop_reader)
 
     def close(self) -> None:
         """Stop serving. Members that still wait get PeerLost. It is safe to call this twice."""
@@ -399,8 +397,7 @@ class StoreClient:
         """End the connection: whoever waits for an answer gets PeerLost at once."""
         with self._lock:
             if not self._is_closed:
-                with contextlib.suppress(OSError):
-                    self._sock.shutdown(socket.SHUT_RDWR)
+                hang_up(self._sock)
 
     def close(self) -> None:
         """Close the connection, which no thread may be using. A second call does nothing."""

@@ -39,6 +39,7 @@ from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.call import Call, check_interval_s, wait_for
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
+from everstep.net.sockets import hang_up
 from everstep.replica_groups.collectives.membership import Membership
 
 CONNECT_TIMEOUT_S = 10.0
@@ -153,9 +154,7 @@ class Wires:
                     outgoing.shutdown(socket.SHUT_WR)
             self._write_lock.release()
         for sock in (*self.outgoing, *self.incoming):
-            if sock is not None:
-                with contextlib.suppress(OSError):
-                    sock.shutdown(socket.SHUT_RDWR)
+            hang_up(sock)
 
     def close(self) -> None:
         for endpoint in (*self._connecting, *self.outgoing, *self.incoming):

@@ -92,5 +92,5 @@ class JoinChoice(Listener):
         catch_up = CatchUp(
             runtime, self._live_state, self._comparison, recovery.fetches, recovery.first_weights
         )
-        recovery.held.learn_with(catch_up)
+        recovery.held.learner = catch_up
         session.stepper.use_for_learners(CatchUpHooks(runtime, recovery, catch_up, self._mode))

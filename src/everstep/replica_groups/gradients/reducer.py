@@ -24,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 
 from everstep.core.types import Quorum
 from everstep.errors import ConfigError
-from everstep.replica_groups.engine.api import EngineApi, WarningRanks
+from everstep.replica_groups.engine.api import EngineApi
 from everstep.replica_groups.engine.ranks.copied_gradients import CopiedGradients
 from everstep.replica_groups.engine.ranks.copies import Copies
 from everstep.replica_groups.engine.ranks.inner_parallelism import (
@@ -510,7 +510,7 @@ class Reducer:
             self._reduce_next(backward)
         self.passes += 1
         if self.passes == WARN_AFTER_PASSES:
-            self._engine.warn_once(PASSES_WITHOUT_STEP, self.passes, by=WarningRanks.EACH_GROUP)
+            self._engine.warn_once(PASSES_WITHOUT_STEP, self.passes, in_each_group=True)
 
     def _reduce_next(self, backward: BackwardPass) -> None:
         for stream in backward.streams:

@@ -19,7 +19,6 @@ The pool's lock guards the plan and the arrival's record of verified chunks. The
 bytes without it, since each writes only the chunks that it has claimed.
 """
 
-import contextlib
 import logging
 import socket
 import threading
@@ -34,6 +33,7 @@ from everstep.errors import (
     StateMismatch,
 )
 from everstep.net.call import Call
+from everstep.net.sockets import hang_up
 from everstep.replica_groups.recovery.relay import RelayedArrival
 from everstep.replica_groups.recovery.slices import Slices
 from everstep.state.arrival import Arrival
@@ -365,9 +365,7 @@ def _shut_down_socket(donor: Donor) -> None:
 
     The caller holds the lock. Otherwise the socket could be closed, and its number reused.
     """
-    if donor.sock is not None:
-        with contextlib.suppress(OSError):
-            donor.sock.shutdown(socket.SHUT_RDWR)
+    hang_up(donor.sock)
 
 
 def _most_severe(errors: list[EverstepError | RemoteProtocolError]) -> Exception:

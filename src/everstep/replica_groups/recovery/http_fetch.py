@@ -26,6 +26,7 @@ from everstep.errors import (
 from everstep.net.call import Call, complete
 from everstep.net.fork_guard import guard
 from everstep.net.peer_auth import NotProven, PeerCredentials
+from everstep.net.threads import start_daemon
 from everstep.replica_groups.recovery.donor_pool import POLL_S, Donor, DonorPool
 from everstep.replica_groups.recovery.http_requests import (
     DonorBusy,
@@ -111,10 +112,7 @@ class Fetch:
         try:
             for donor in (*self._pool.donors, *self._pool.group_peers):
                 run = self._run_group_peer if donor in self._pool.group_peers else self._run_donor
-                thread = threading.Thread(
-                    target=run, args=(donor,), name="everstep-fetch", daemon=True
-                )
-                thread.start()
+                thread = start_daemon("everstep-fetch", run, donor)
                 threads.append(thread)
             self._pool.wait_for_end()
         finally:

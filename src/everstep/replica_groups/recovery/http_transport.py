@@ -48,6 +48,8 @@ from everstep.net.call import wait_for
 from everstep.net.fork_guard import guard
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import PeerCredentials
+from everstep.net.sockets import hang_up
+from everstep.net.threads import start_daemon
 from everstep.replica_groups.recovery.http_fetch import PURPOSE, Fetch
 from everstep.replica_groups.recovery.relay import ArrivingSnapshot
 from everstep.replica_groups.recovery.slices import Slices
@@ -172,8 +174,7 @@ class HttpTransport:
             self.withdraw(key)
         if self._listener is None or self._gate is None:
             return
-        with contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the acceptor
+        hang_up(self._listener)  # wakes the acceptor
         # `open` may have failed to start it.
         if self._acceptor.is_alive():
             self._acceptor.join(_THREAD_JOIN_S)
@@ -228,8 +229,7 @@ class HttpTransport:
         """
         for sock, (key, _) in self._joiners.items():
             if matches(key):
-                with contextlib.suppress(OSError):
-                    sock.shutdown(socket.SHUT_RDWR)
+                hang_up(sock)
 
     def _accept(self) -> None:
         assert self._gate is not None
@@ -241,9 +241,6 @@ class HttpTransport:
                 self._admit(sock, key.decode(errors="replace"))
 
     def _admit(self, sock: socket.socket, key: str) -> None:
-        thread = threading.Thread(
-            target=self._serve, args=(sock, key), name="everstep-recovery", daemon=True
-        )
         with self._changed:
             if len(self._joiners) >= JOINERS_MAX or self._is_closed:
                 # This answers the joiner's first request, which need not be read for that.
@@ -251,7 +248,7 @@ class HttpTransport:
                     sock.send(_BUSY)
                 return
             try:
-                thread.start()
+                thread = start_daemon("everstep-recovery", self._serve, sock, key)
             except RuntimeError as error:
                 # No more threads can be started. The joiner retries, or uses another donor.
                 log.warning("cannot send the live state to a joining group: %s", error)

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StepInterrupted
 from everstep.net.peer_auth import sign
+from everstep.net.threads import start_daemon
 from everstep.replica_groups.collectives.gloo import GlooProcessGroup
 from everstep.replica_groups.collectives.membership import Membership
 from everstep.replica_groups.collectives.process_group import ReduceOp, Work
@@ -73,15 +74,9 @@ class GroupTransport:
             is_first_donor = transfer.rank == transfer.donors[0].rank
             if is_first_donor:
                 pair = _Pair(self._place, transfer, DONOR)
-                arguments = pair, snapshot, transfer.joiner.name
-                thread = threading.Thread(
-                    target=_serve_joiner,
-                    args=arguments,
-                    name="everstep-recovery-group",
-                    daemon=True,
+                self._serving[pair] = start_daemon(
+                    "everstep-recovery-group", _serve_joiner, pair, snapshot, transfer.joiner.name
                 )
-                thread.start()
-                self._serving[pair] = thread
 
     def withdraw(self, key: str) -> None:
         for pair in self._serving:

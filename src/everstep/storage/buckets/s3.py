@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+from everstep.net.threads import start_daemon
 from everstep.storage.parallel import THREADS
 
 # A download holds this much of its range at a time.
@@ -92,14 +93,11 @@ class MultipartUpload:
     def send(self, piece: bytes) -> None:
         """Wait until the piece can be sent, and begin that. Raise the error of an earlier piece."""
         self._count += 1
-        thread = threading.Thread(
-            target=self._send, args=(self._count, piece), name="everstep-storage-call", daemon=True
-        )
         with self._changed:
             self._changed.wait_for(lambda: self._sending < self._sending_max)
             if self._errors:
                 raise self._errors[0]
-            thread.start()
+            start_daemon("everstep-storage-call", self._send, self._count, piece)
             self._sending += 1
 
     def complete(self) -> None:

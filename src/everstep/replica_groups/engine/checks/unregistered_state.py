@@ -49,8 +49,7 @@ class UnregisteredState:
     def search(self, saved: SavedValues) -> None:
         """Begin to watch the script's objects that the saved state lacks."""
         participant = self._participant
-        has_other_groups = max(participant.announced_groups, participant.num_participants()) > 1
-        may_lose_state = has_other_groups or self._live_state.has_checkpointer
+        may_lose_state = participant.has_other_groups() or self._live_state.has_checkpointer
         may_lose_state &= not self.is_searched()
         if not may_lose_state or participant.group_place()[0] != 0:
             return

@@ -16,6 +16,7 @@ from everstep.errors import (
     StepInterrupted,
     first_line,
 )
+from everstep.net.threads import start_daemon
 from everstep.state.arrival import FetchReport
 
 REPORT_INTERVAL_S = 0.25
@@ -66,8 +67,7 @@ def reporting_progress(
             publish_progress()
 
     publish(msgspec.structs.replace(template, donors=tuple(donor_names.values()), transport=""))
-    watcher = threading.Thread(target=watch, name="everstep-fetch-watch", daemon=True)
-    watcher.start()
+    watcher = start_daemon("everstep-fetch-watch", watch)
     outcome = RecoveryOutcome.DONE
     detail = ""
     try:

@@ -81,12 +81,6 @@ class HeldState:
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
 
-    def learn_with(self, learner: Learner) -> None:
-        self.learner = learner
-
-    def script_has_loaded(self, step: int) -> None:
-        self.scripts_step = step
-
     def own_start(self) -> OwnStart:
         """Return the step at which this group would begin a history, and if it needs a donor.
 

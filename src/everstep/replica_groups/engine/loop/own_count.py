@@ -51,12 +51,6 @@ class OwnCount:
             # The lighthouse may have been told otherwise in an earlier step.
             self.is_done = False
 
-    def note_count_is_read(self) -> None:
-        self.has_asked = True
-
-    def may_break_by_own_count(self) -> None:
-        self.may_break = True
-
     def step_made(self, step: int, runtime: MemberRuntime) -> None:
         """Count a step of this process. `step` is the number of steps that the job has made."""
         if self._steps == 0:

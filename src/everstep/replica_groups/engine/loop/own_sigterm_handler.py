@@ -45,8 +45,7 @@ class OwnSigtermHandler(Listener):
             return
         self._may_warn = False
         participant = self._participant
-        has_other_groups = max(participant.announced_groups, participant.num_participants()) > 1
-        if is_handled_by_script() and has_other_groups and participant.is_main():
+        if is_handled_by_script() and participant.has_other_groups() and participant.is_main():
             participant.session.runtime.log.warning(_HAS_HANDLER)
 
     def pass_notice_on(self) -> None:

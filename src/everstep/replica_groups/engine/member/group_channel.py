@@ -27,6 +27,8 @@ from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import HANDSHAKE_S, PeerCredentials
+from everstep.net.sockets import hang_up
+from everstep.net.threads import start_daemon
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
@@ -64,9 +66,7 @@ class _ChannelThread:
 
     def start(self, run: Callable[[], None], fds: Callable[[], list[int]]) -> None:
         self._unguard = fork_guard.guard(fds)
-        thread = threading.Thread(target=run, name="everstep-group", daemon=True)
-        thread.start()
-        self._thread = thread
+        self._thread = start_daemon("everstep-group", run)
 
     def join(self) -> None:
         # Any thread may close the channel, and its own thread cannot join itself.
@@ -137,14 +137,14 @@ class GroupClient:
                     self._sock.sendall(encoded)
                 except OSError:
                     # The channel's thread then finds the connection ended, and tells the handler.
-                    _shut_down(self._sock)
+                    hang_up(self._sock)
 
     def close(self) -> None:
         """Close the connection. What was sent still arrives. A second call does nothing."""
         self._is_closing = True
         with self._lock:
             if self._sock is not None:
-                _shut_down(self._sock)
+                hang_up(self._sock)
         self._thread.join()
 
     def _fds(self) -> list[int]:
@@ -198,12 +198,6 @@ def _receive(sock: socket.socket) -> ToFollower:
     return read_message(
         lambda count: read_exactly(sock, count), _to_follower_decoder, FRAME_BYTES_MAX
     )
-
-
-def _shut_down(sock: socket.socket) -> None:
-    """Shut the connection down. The channel's thread then sees its end, and reports that."""
-    with contextlib.suppress(OSError):
-        sock.shutdown(socket.SHUT_RDWR)
 
 
 _to_leader_decoder: msgspec.msgpack.Decoder[ToLeader] = msgspec.msgpack.Decoder(ToLeader)
@@ -308,7 +302,7 @@ class GroupServer:
         self._rank_of_connection[connection] = introduction.rank
         if self._is_closing:
             # `close` may have missed this connection, if it ran before the line above.
-            _shut_down(connection.sock)
+            hang_up(connection.sock)
 
     def on_message(self, connection: Connection, message: ToLeader) -> None:
         self._handler.on_rank(self._rank_of_connection[connection], message)

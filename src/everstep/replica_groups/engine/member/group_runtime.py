@@ -44,6 +44,7 @@ from everstep.core.messages import Activity, Goodbye
 from everstep.core.types import DETAIL_CHARS_MAX, QuorumId
 from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for, wait_for_start
+from everstep.net.threads import call_later
 from everstep.replica_groups.collectives.store import HostedStore
 from everstep.replica_groups.engine.member.group_channel import GroupClient, GroupServer
 from everstep.replica_groups.engine.member.group_peers import GroupPeers
@@ -225,9 +226,7 @@ class RankRuntime(MemberRuntime):
             "this group has failed (%s); exiting so that its launcher can restart it",
             detail,
         )
-        self._exit_timer = threading.Timer(EXIT_GRACE_S, self._exit)
-        self._exit_timer.daemon = True
-        self._exit_timer.start()
+        self._exit_timer = call_later(EXIT_GRACE_S, self._exit)
 
     def _exit(self) -> None:
         """End the process, since its script has not ended after the failure of its group."""

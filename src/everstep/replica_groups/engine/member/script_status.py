@@ -31,7 +31,7 @@ class ScriptStatus:
     """
 
     def __init__(self) -> None:
-        self._final_step = 0
+        self.final_step = 0
         self._saves_to = ""
         self._is_rolled_back = False
         self._anomalies = Anomalies()
@@ -41,13 +41,9 @@ class ScriptStatus:
         self._expects_save_since: float | None = None
         self._loop: LoopProgress | None = None
 
-    @property
-    def final_step(self) -> int:
-        return self._final_step
-
     def note_final_step(self, step: int) -> None:
         """Note the step after which the script's loop ends. 0 means that it is not known."""
-        self._final_step = step
+        self.final_step = step
 
     def note_loop(self, loop: LoopProgress | None) -> None:
         self._loop = loop
@@ -89,7 +85,7 @@ class ScriptStatus:
             failed_save = (_age(failed_at, now), redacted(reason))
         return msgspec.structs.replace(
             beat,
-            last_step=self._final_step,
+            last_step=self.final_step,
             # A heartbeat that describes a follower has that rank's line already.
             place=redacted(beat.place or lingering_place(beat.activity, beat.activity_s)),
             section=redacted(beat.section),

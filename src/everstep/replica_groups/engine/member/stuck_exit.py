@@ -14,6 +14,7 @@ from everstep.exit_codes import ExitCode
 from everstep.logs import write_line
 from everstep.monitor.error_file import handled_error, write_hang
 from everstep.monitor.script_line import script_line
+from everstep.net.threads import call_later
 from everstep.running_function import fail_function
 
 # When the lighthouse ends a stuck process, a script that is handling an exception gets this long
@@ -34,19 +35,13 @@ def end_stuck_script(reason: str, followers_place: str = "") -> None:
         return
     if handled_error() is not None:
         # The script is handling an exception, and may just be cleaning up.
-        _schedule_exit(CLEANUP_GRACE_S)
+        call_later(CLEANUP_GRACE_S, os._exit, ExitCode.STUCK)
         return
     # The timer ends the process even if one of the writes below blocks.
-    _schedule_exit(STUCK_EXIT_TIMEOUT_S)
+    call_later(STUCK_EXIT_TIMEOUT_S, os._exit, ExitCode.STUCK)
     place = followers_place or script_line(threading.main_thread()) or "the script"
     write_line(logging.ERROR, f"{place}: {reason}. This process is exiting. Thread stacks:")
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.
     write_hang(f"another rank at {place}: {reason}" if followers_place else reason)
     os._exit(ExitCode.STUCK)
-
-
-def _schedule_exit(delay_s: float) -> None:
-    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
-    exit_timer.daemon = True
-    exit_timer.start()

@@ -57,9 +57,6 @@ class WrappedModules:
         # True if all ranks of the group must get the same samples, as with tensor parallelism.
         self.share_batches = False
 
-    def require_same_batches(self) -> None:
-        self.share_batches = True
-
     def add(self, name: str, reducer: Reducer) -> None:
         """Add a module's reducer. It replaces an earlier one of the same name."""
         if name in self._reducers:

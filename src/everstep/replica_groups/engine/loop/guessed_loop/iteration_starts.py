@@ -13,7 +13,8 @@ at `zero_grad()` or at the forward pass.
 
 import enum
 import sys
-from types import CodeType, FrameType
+import traceback
+from types import CodeType
 from typing import Any
 
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
@@ -209,10 +210,5 @@ def _current_stack() -> _Stack:
 
     The innermost line is not enough: a helper may be called from the condition and from elsewhere.
     """
-    lines = []
     # Skip this function and `is_condition`, which calls it from two different lines.
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None:
-        lines.append((frame.f_code, frame.f_lineno))
-        frame = frame.f_back
-    return tuple(lines)
+    return tuple((it.f_code, line) for it, line in traceback.walk_stack(sys._getframe(2)))
