@@ -415,7 +415,7 @@ class PendingResume:
         self._stage = stage = resumer.stage
         self._session = session
         self._loader = session.loader
-        self._script = script = session.script
+        script = session.script
         self._saved = stage.record
         self._bounds = bounds
         self._are_objects_restored = are_objects_restored
@@ -448,7 +448,7 @@ class PendingResume:
         """Load the objects, except for those in `without`, which the caller restores itself."""
         self._resumer.note_use()
         self._stage.files.restore(self._saved.files, self._session.step)
-        self._loader.load(without, self._script, has_all_variables=has_all_variables)
+        self._loader.load(without, self._session.script, has_all_variables=has_all_variables)
 
     def complete(
         self,
@@ -494,7 +494,7 @@ class PendingResume:
             # With other settings or data, the next steps cannot be compared with their first execution.
             session.saver.report(None)
         else:
-            script = self._script
+            script = session.script
             lost_times = script.found.lost_times if script and script.found else ()
             comparison = script.comparison if script else None
             proofs = Proofs(plan, self.wrong, comparison, lost_times, stage.options.restore)

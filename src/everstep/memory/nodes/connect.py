@@ -4,7 +4,6 @@ Each worker does this when its MemoryCheckpointer starts, at `restore()` or at t
 """
 
 import logging
-import threading
 
 import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
@@ -19,6 +18,7 @@ from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers, Unreachable
 from everstep.memory.options import Options
 from everstep.monitor.steps_file import is_manager_running
+from everstep.net.threads import call_later
 from everstep.settings.worker_environment import agent_folder, memory_server_address, place_in_group
 from everstep.torch_private.script_groups import default_store
 
@@ -92,9 +92,7 @@ def connect(agent: AgentClient, options: Options) -> tuple[NodeInfo, Peers] | No
         raise ConfigError(_NO_PROCESS_GROUP)
 
     peers = Peers(agent, node, rank, size)
-    timer = threading.Timer(EXPLAIN_WAIT_AFTER_S, agent.tell, [LogOnce(_WAITING)])
-    timer.daemon = True
-    timer.start()
+    timer = call_later(EXPLAIN_WAIT_AFTER_S, agent.tell, LogOnce(_WAITING))
     try:
         if size > 1:
             peers.connect(PrefixStore(f"everstep/memory/{agent.name}", default_store()))

@@ -30,6 +30,7 @@ from everstep.net.fork_guard import guard
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import PeerCredentials, seal, unseal
+from everstep.net.sockets import hang_up
 from everstep.settings.hosts import is_ipv6, is_loopback
 
 CHILDREN_MAX = 4
@@ -196,14 +197,12 @@ class Peers:
         """Disconnect. The next reduction then raises on the neighboring ranks."""
         self._is_closed = True
         self.mapped_parts.clear()
-        if self._listener is not None:
-            # This wakes the listener's thread, which closes the socket.
-            with contextlib.suppress(OSError):
-                self._listener.shutdown(socket.SHUT_RDWR)
+        # This wakes the listener's thread, which closes the socket.
+        hang_up(self._listener)
         for sock in filter(None, (self._parent, *self._children)):
             # This ends the connection even if a forked child has inherited it.
-            with sock, contextlib.suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
+            hang_up(sock)
+            sock.close()
 
     def _credentials(self, about: bytes = b"") -> PeerCredentials:
         purpose = f"in-memory checkpoints {self._agent.name}"

@@ -30,6 +30,7 @@ from everstep.memory.resuming.late_schedulers import RestoredRates
 from everstep.memory.resuming.optimization import optimization_in
 from everstep.memory.script_state import ScriptState
 from everstep.settings.redaction import redacted_words
+from everstep.state.found.rate_counters import divides_by_ranks, lengths_follow_ranks
 from everstep.state.object_settings import Setting
 from everstep.state.objects import Objects
 from everstep.state.setting_edits import Length, SettingEdits, SettingsRecord
@@ -152,7 +153,7 @@ class ScheduleResume:
     def follow_script(self, script: ScriptState, *, was_restored: bool) -> None:
         """After `begin`, also follow the optimizers and schedulers that the script has not passed."""
         self._script = script
-        self._may_change_batch = self._options.is_resizable and not script.divides_by_ranks()
+        self._may_change_batch = self._options.is_resizable and not divides_by_ranks(script.source)
         self.edits.follow(script.optimization, may_be_positioned=was_restored)
 
     def command(self, script: ScriptState | None) -> int:
@@ -198,7 +199,9 @@ class ScheduleResume:
             if not schedule.rates or (schedule.count and self.edits.unconvertible([name])):
                 return _NO_FORMULA.format(name)
             if self._follows_ranks is None:
-                self._follows_ranks = bool(self._script and self._script.lengths_follow_ranks())
+                self._follows_ranks = bool(
+                    self._script and lengths_follow_ranks(self._script.source)
+                )
             if not (schedule.is_constant or self._follows_ranks):
                 return _PER_RANK.format(name, "the script does not seem to allow for that")
         return ""
