@@ -54,7 +54,7 @@ def test_a_retry_with_the_trained_model_is_refused(spawn, tmp_path):
 @pytest.mark.parametrize(
     ("how", "updates"),
     [
-        ("inside", 50),
+        pytest.param("inside", 50, marks=pytest.mark.soak(release=True)),
         ("checkpoints", 50),
         pytest.param("untrained", 50, marks=pytest.mark.soak(release=True)),
         pytest.param("two stages", 100, marks=pytest.mark.soak(release=True)),

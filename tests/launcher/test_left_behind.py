@@ -29,6 +29,7 @@ with es.Manager(collective_timeout_s=float(sys.argv[2])) as manager:
 AGENT_IS_HASTIER = "--stuck-timeout 12 --ft-learned-mixed-timeout-floor 6"
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("options", "collective_timeout_s"),
     [

@@ -188,6 +188,7 @@ def test_a_notice_that_is_shorter_than_a_step_saves_the_last_committed_step(
 # ---- the agent ends a hang
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_only_group_saves_before_its_agent_kills_it_as_hung(run, tmp_path, ranks):
     limit = "--ft-rank-section-timeouts step:10 --max-restarts 0"
@@ -213,6 +214,7 @@ def test_a_signal_saves_and_ends_a_job_whose_script_never_comes_to_rest(run, tmp
     assert saved_steps(tmp_path) == [last_step(agent)]
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_group_that_waits_for_another_is_not_killed_by_any_limit(run, ranks):
     limits = (

@@ -15,6 +15,7 @@ from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
 from everstep.launcher.workers.starter import Starter
 from tests.launcher.workers.workers import DEADLINE_S, PYTHON, Scripts, Worker, environment
+from tests.support.variants import with_quick
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cold
@@ -139,7 +140,22 @@ def _without_addresses(text: bytes | bytearray) -> str:
     return re.sub("0x[0-9a-f]+", "0x", text.decode())
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize(
+    "name",
+    with_quick(
+        SCRIPTS,
+        "facts",
+        "code",
+        "text",
+        "exception",
+        "syntax",
+        "sigint",
+        "killed",
+        "at_exit",
+        "thread",
+        "processes",
+    ),
+)
 def test_a_script_behaves_as_one_that_python_starts(
     name: str, starter: Starter, scripts: Scripts
 ) -> None:
@@ -186,12 +202,12 @@ def _write_package(scripts: Scripts) -> None:
     ("run_as", "target"),
     [
         (RunAs.MODULE, "package.facts"),
-        (RunAs.MODULE, "package.fails"),
+        pytest.param(RunAs.MODULE, "package.fails", marks=pytest.mark.soak(release=True)),
         (RunAs.MODULE, "package"),
-        (RunAs.MODULE, "no.such.module"),
+        pytest.param(RunAs.MODULE, "no.such.module", marks=pytest.mark.soak(release=True)),
         (RunAs.SCRIPT, "package"),
         (RunAs.SCRIPT, "archive"),
-        (RunAs.SCRIPT, "link.py"),
+        pytest.param(RunAs.SCRIPT, "link.py", marks=pytest.mark.soak(release=True)),
     ],
     ids=str,
 )

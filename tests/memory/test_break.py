@@ -81,6 +81,7 @@ def test_a_break_from_two_loops_is_stored_even_before_the_first_save(job, tmp_pa
     assert stored_weight(tmp_path / "resume") == limit
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "ending",
     [

@@ -87,6 +87,7 @@ def test_weights_that_break_again_end_the_job_with_its_good_checkpoint_stored(
     assert "saved step 4; the same command resumes from there" in run.log
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("amount", "ending", "repetitions"),
     [

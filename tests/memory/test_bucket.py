@@ -57,6 +57,7 @@ def test_a_job_continues_from_a_bucket_that_forbids_overwriting_and_copying(job,
     assert not (tmp_path / "s3:").exists()
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("directory", "message"),
     [
@@ -73,6 +74,7 @@ def test_a_url_that_cannot_work_ends_the_job_without_a_restart(job, url, directo
     assert fsspec.filesystem("s3").ls("") == [s3_server.BUCKET]
 
 
+@pytest.mark.soak(release=True)
 def test_a_large_part_comes_back_whole_and_by_range(url):
     data = random.randbytes(2 * PIECE_BYTES_MIN + 5)
     store(url, at(1), data=data)

@@ -80,6 +80,7 @@ def test_a_checkpointer_and_the_list_of_nodes_get_renewed_keys_too(url, server, 
     assert nodes.read() == ("node0:1",)
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_waits_for_credentials_that_its_worker_or_its_agent_lacks(job, url, use_key):
     # The agent has a file of its own, which is still missing while the worker checks the storage.
     setup = "os.environ['AWS_SHARED_CREDENTIALS_FILE'] += '-of-worker'"

@@ -90,6 +90,7 @@ def cases():
         yield pytest.param(event, id=event.kind, marks=marks)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("event", list(cases()))
 def test_a_problem_shows_everywhere_and_so_do_its_end_and_its_return(
     job, lighthouse, tmp_path, event

@@ -47,6 +47,7 @@ def test_a_stop_saves_at_the_next_step_and_no_step_runs_twice(job, lighthouse, h
     assert re.search(r"resuming from the stored checkpoint of step 5 \(saved \d+ s ago", second.log)
 
 
+@pytest.mark.soak(release=True)
 def test_a_stop_works_in_the_first_step_of_a_job(job):
     for step in range(2):
         run = job(script("t.halt(str(step))")).until_halted(str(step))
@@ -69,6 +70,7 @@ def test_without_a_directory_a_stop_says_what_it_discards(job):
     assert "discards its in-memory checkpoint of step 4" in run.wait(92).log
 
 
+@pytest.mark.soak(release=True)
 def test_the_newest_two_are_kept_and_memory_comes_before_them(job, tmp_path):
     failed_at(job, 2)
     (next((tmp_path / "kept").glob("step-2-*")) / "notes.txt").touch()
@@ -152,6 +154,7 @@ def test_another_world_size_model_or_loop_is_refused_and_nothing_is_overwritten(
     assert contents(tmp_path / "kept") == before
 
 
+@pytest.mark.soak(release=True)
 def test_an_unwritable_directory_is_refused_before_the_first_step(job, tmp_path):
     (tmp_path / "kept").touch()
     run = job(script(), options="--max-restarts 3").wait(90)
@@ -195,6 +198,7 @@ def test_a_write_that_outlasts_many_saves_is_reported_and_not_torn(job, tmp_path
     assert "saved step 10" in run.wait(1).log
 
 
+@pytest.mark.soak(release=True)
 def test_a_full_storage_is_reported_and_tried_again_while_the_training_continues(job, tmp_path):
     (tmp_path / "full").touch()
     notify = tmp_path / "notify"
@@ -225,6 +229,7 @@ def test_the_last_write_outlasts_an_outage_or_else_the_job_has_not_finished(
     assert any(tmp_path.glob("kept/progress-*")) == recovers
 
 
+@pytest.mark.soak(release=True)
 def test_discarded_checkpoints_are_set_aside_and_the_next_job_names_them(job, tmp_path):
     failed_at(job, 4)
     job(script("if step == 6: t.memory.discard(); die()")).wait(1)

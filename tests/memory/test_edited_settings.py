@@ -94,7 +94,9 @@ def schedule(name, length=10):
     return functools.partial(SCHEDULES[name], length=length)
 
 
-@pytest.mark.parametrize("number", [float, torch.tensor])
+@pytest.mark.parametrize(
+    "number", [float, pytest.param(torch.tensor, marks=pytest.mark.soak(release=True))]
+)
 @pytest.mark.parametrize(("length", "rate"), [(10, 0.1), (20, 0.1), (10, 0.02)])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_the_next_jobs_have_the_rates_of_their_own_schedule(name, length, rate, number):

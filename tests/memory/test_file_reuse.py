@@ -219,6 +219,7 @@ def test_only_unused_files_are_freed_and_only_when_memory_is_short(has_run_out):
         os.close(used)
 
 
+@pytest.mark.soak(release=True)
 def test_restarts_keep_the_same_files_and_resume_from_intact_ones(job):
     source = """
         t = Tiny(width=1 << 20)

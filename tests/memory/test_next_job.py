@@ -32,6 +32,7 @@ def fail_at(job, step, body="pass", **how):
     job(script(f"{body}\n            if step == {step}: die()", **how)).wait(1)
 
 
+@pytest.mark.soak(release=True)
 def test_a_new_key_keeps_its_value_and_an_edited_rate_applies_once(job):
     fail_at(job, 4, 't.progress.pop("warmup", None)', setup='t.progress["warmup"] = True')
     edits = 't.progress.update(warmup=True, tokens=100); t.optimizer.param_groups[0]["lr"] = 0.5'
@@ -49,6 +50,7 @@ def test_a_new_key_keeps_its_value_and_an_edited_rate_applies_once(job):
     assert "edits apply" not in third.log
 
 
+@pytest.mark.soak(release=True)
 def test_a_rate_that_is_lowered_once_after_restore_takes_precedence_over_an_edit(job):
     fail_at(job, 4)
     setup = 't.progress["is_lowered"] = False; t.optimizer.param_groups[0]["lr"] = 0.5'
@@ -62,6 +64,7 @@ def test_a_rate_that_is_lowered_once_after_restore_takes_precedence_over_an_edit
     assert "edits apply" not in run.log
 
 
+@pytest.mark.soak(release=True)
 def test_optional_objects_may_come_and_go_and_a_checkpoint_with_more_is_never_deleted(
     job, tmp_path
 ):
@@ -114,6 +117,7 @@ LIMITED = """
 """
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("inner", "outer", "limit", "batches"),
     [

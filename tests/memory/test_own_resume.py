@@ -53,6 +53,7 @@ def test_a_setting_changed_after_restore_is_kept_and_a_changed_tensor_is_reporte
     assert "the script has changed 'model' after restore(), and the loop undoes" in run.log
 
 
+@pytest.mark.soak(release=True)
 def test_a_tensor_that_an_edited_script_changes_after_restore_is_refused(job):
     source = """
         t = Tiny(directory="kept")

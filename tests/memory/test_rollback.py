@@ -18,6 +18,7 @@ from tests.memory.tiny_jobs import DEADLINE_S, folders, joining
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.soak(release=True)
 def test_a_finished_job_goes_back_and_another_rollback_undoes_that(job, everstep, tmp_path):
     kept = tmp_path / "kept"
     failed_at(job, 4)
@@ -94,6 +95,7 @@ def test_a_running_job_goes_back_without_using_a_restart(job, everstep, lighthou
     assert "fail" not in why.replace(str(tmp_path), "")
 
 
+@pytest.mark.soak(release=True)
 def test_a_running_job_is_rolled_back_into_an_edited_script(job, everstep, lighthouse, tmp_path):
     source = """
         extra = {"factor": 1.0}

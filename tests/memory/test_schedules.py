@@ -61,6 +61,7 @@ def test_a_found_schedule_follows_half_the_batch_and_more_epochs(job, setup):
     assert rates(run(job, script(setup), "3 4 1 -1")) == cosine(18, 12)
 
 
+@pytest.mark.soak(release=True)
 def test_a_passed_schedule_follows_a_resize_unless_the_accumulation_makes_up_for_it(job):
     source = script(f"{COSINE}; t.objects['scheduler'] = scheduler", resizable=True)
     run(job, source, "3 2 1 4", code=1, ranks=2)

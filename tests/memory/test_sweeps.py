@@ -4,6 +4,8 @@ import contextlib
 import os
 from pathlib import Path
 
+import pytest
+
 from everstep.storage.directory_claim import CLAIMS
 from tests.memory.jobs import spans
 
@@ -33,6 +35,7 @@ def memory_files(pid):
     return len(found)
 
 
+@pytest.mark.soak(release=True)
 def test_finished_stages_leave_memory_stay_claimed_and_resume_from_the_directory(job, tmp_path):
     def parked():
         return {it.parts[-3] for it in tmp_path.glob(f"kept/*/{CLAIMS}/*.parked.*")}

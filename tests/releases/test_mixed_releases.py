@@ -119,6 +119,7 @@ def assert_trains_through_a_kill(job, version):
     assert "release" not in job.output().replace(str(job.stdout_path.parent), "")
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthouse(start):
     options = ["--lighthouse", lighthouse_of("today", start), *TWO_GROUPS]
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
@@ -256,7 +257,12 @@ def test_an_agent_of_the_last_release_restarts_todays_workers_from_memory(start,
     ("agent", "workers", "said"),
     [
         ("today", LAST, f"runs Everstep {TODAY}, and its workers run {LAST}"),
-        (BEFORE_LAST, "today", f"runs Everstep 0.9 or older, and its workers run {TODAY}"),
+        pytest.param(
+            BEFORE_LAST,
+            "today",
+            f"runs Everstep 0.9 or older, and its workers run {TODAY}",
+            marks=pytest.mark.soak(release=True),
+        ),
     ],
 )
 def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, workers, said):
@@ -279,7 +285,12 @@ def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, worke
             f"runs Everstep 0.9 or older, and this process runs {TODAY}",
             marks=pytest.mark.soak(release=True),
         ),
-        ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.9 or older"),
+        pytest.param(
+            "today",
+            BEFORE_LAST,
+            f"runs Everstep {TODAY}, and this process runs 0.9 or older",
+            marks=pytest.mark.soak(release=True),
+        ),
     ],
 )
 def test_any_other_lighthouse_refuses_an_agent(start, lighthouse, agent, said):

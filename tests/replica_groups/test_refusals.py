@@ -135,7 +135,7 @@ def test_a_buffer_whose_size_differs_between_groups() -> None:
     ],
 )
 # gradients that travel with the comparison, and over Gloo
-@pytest.mark.parametrize("width", [2, 2000])
+@pytest.mark.parametrize("width", [pytest.param(2, marks=pytest.mark.soak(release=True)), 2000])
 def test_a_script_that_does_something_in_one_group_only(what: str, said: str, width: int) -> None:
     """Gloo would end the process, or wait for ever."""
 

@@ -112,7 +112,9 @@ class WithOwnLoader(Preconditioned):
         super().load_state_dict(state_dict)
 
 
-@pytest.mark.parametrize("kind", [Preconditioned, WithOwnLoader])
+@pytest.mark.parametrize(
+    "kind", [pytest.param(Preconditioned, marks=pytest.mark.soak(release=True)), WithOwnLoader]
+)
 def test_nested_state_keeps_its_dtypes_strings_and_containers(resumed, kind):
     resumed(lambda: Script(kind, torch.bfloat16, seen=collections.Counter(a=1)))
 

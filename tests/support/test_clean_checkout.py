@@ -21,7 +21,11 @@ ERROR = "ERROR everstep-final-1 was left in the checkout. It appeared during tes
 
 @pytest.mark.parametrize(
     ("options", "errors"),
-    [("-k builds", []), ("-k test_", [ERROR]), ("-k saves -p xdist -n 2", [ERROR])],
+    [
+        ("-k builds", []),
+        ("-k test_", [ERROR]),
+        pytest.param("-k saves -p xdist -n 2", [ERROR], marks=pytest.mark.soak(release=True)),
+    ],
     ids=["allowed", "serial", "xdist"],
 )
 def test_a_new_entry_fails_the_session_and_is_named(spawn, tmp_path, monkeypatch, options, errors):

@@ -61,6 +61,7 @@ def test_a_diff_of_the_manual_turns_the_plain_script_into_the_example(page, numb
     assert code_of(result) == code_of((EXAMPLES / example).read_text())
 
 
+@pytest.mark.soak(release=True)
 def test_the_port_continues_from_the_plain_scripts_file_and_trains_through_a_kill(
     spawn, tmp_path, monkeypatch
 ):

@@ -94,9 +94,13 @@ def test_numbers_hosts_and_paths_may_differ_from_the_page(tmp_path):
     ("right", "wrong", "complaint"),
     [
         ("got hello", "got bye", "did not print:\ngot bye"),
-        ("got hello", "ready after", "did not print"),
+        pytest.param(
+            "got hello", "ready after", "did not print", marks=pytest.mark.soak(release=True)
+        ),
         ("server 3", "server 0", "exited with 3"),
-        ("$ echo hello > pipe", "$ false", "exited with 1"),
+        pytest.param(
+            "$ echo hello > pipe", "$ false", "exited with 1", marks=pytest.mark.soak(release=True)
+        ),
         ("exits:", "exist:", "what is exist"),
     ],
 )

@@ -31,6 +31,7 @@ from everstep.core.restarts.restart_events import (
     WorkerExited,
 )
 from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
+from tests.support.variants import with_quick
 
 WORKERS = 2
 
@@ -177,7 +178,7 @@ class World:
                 )
 
 
-@pytest.mark.parametrize("start", range(0, 2000, 500))
+@pytest.mark.parametrize("start", with_quick(range(0, 2000, 500), 0))
 def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: int) -> None:
     for seed in range(start, start + 500):
         world = World(seed)

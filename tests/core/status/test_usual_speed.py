@@ -40,7 +40,10 @@ class TimedWorld(World):
         return titles
 
 
-@pytest.mark.parametrize(("fast_s", "step_s"), [(1800, 5), (60, 5), (3 * HOUR_S, 60)])
+@pytest.mark.parametrize(
+    ("fast_s", "step_s"),
+    [(1800, 5), pytest.param(60, 5, marks=pytest.mark.soak(release=True)), (3 * HOUR_S, 60)],
+)
 def test_a_lasting_slowdown_sends_one_alert_and_is_accepted_after_six_hours(fast_s, step_s):
     job = TimedWorld()
     assert job.run(fast_s, step_s) == []

@@ -188,6 +188,7 @@ def rates_of_next_job(jobs, first, second):
     return [float(it) for it in (jobs.folder / "job/rates").read_text().split()], log
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("first", "second"),
     [

@@ -62,6 +62,7 @@ def undisturbed_weights(jobs, **plan):
     return weights(jobs, "plain")
 
 
+@pytest.mark.soak(release=True)
 def test_a_training_that_a_time_budget_has_stopped_continues_and_then_has_finished(jobs, trainer):
     plan = PLANS[trainer]["averaged"]
     assert "saved step 6; the same command resumes" in jobs.run(budget=6, **STORED, **plan)

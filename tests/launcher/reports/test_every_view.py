@@ -112,6 +112,7 @@ def cases():
             yield pytest.param(fault, kind, marks=() if is_the_promise else pytest.mark.soak)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(("fault", "kind"), list(cases()))
 def test_a_failure_is_in_every_view(spawn, tmp_path, lighthouse, monkeypatch, fault, kind):
     is_native = kind == "native"

@@ -24,6 +24,7 @@ def lighthouse():
         yield running
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_is_back_at_its_first_step_and_its_cost_agrees_with_the_scripts_clock(
     spawn, tmp_path, lighthouse
 ):

@@ -28,6 +28,7 @@ QUICK = "--ft-learned-timeout-floor=2"
 LATE = "hang() if rank == 1 else reduce()"
 
 
+@pytest.mark.soak(release=True)
 def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_waited(start):
     healthy, faulty = start(LATE, "--max-restarts=3", "--max-node-failures=1", timeout_s=7)
     wait_for([healthy, faulty], f"died (a collective timed out: {NAMES_LATE})")

@@ -240,10 +240,14 @@ ctypes.CDLL(None).syscall(60 if os.uname().machine == "x86_64" else 93, 0)
     ("end", "status"),
     [
         ("import ctypes\nctypes.string_at(0)", ExitStatus(signal=signal.SIGSEGV)),
-        ("import os\nos.abort()", ExitStatus(signal=signal.SIGABRT)),
+        pytest.param(
+            "import os\nos.abort()",
+            ExitStatus(signal=signal.SIGABRT),
+            marks=pytest.mark.soak(release=True),
+        ),
         ("import os\nos.kill(os.getpid(), 9)", ExitStatus(signal=signal.SIGKILL)),
         ("import sys\nsys.exit(5)", ExitStatus(code=5)),
-        ("1 / 0", ExitStatus(code=1)),
+        pytest.param("1 / 0", ExitStatus(code=1), marks=pytest.mark.soak(release=True)),
     ],
     ids=["segfault", "abort", "kill", "exit", "exception"],
 )

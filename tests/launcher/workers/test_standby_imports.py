@@ -165,15 +165,21 @@ def variant(*values):
     ("script", "library", "seen"),
     [
         ("os.environ['HF_HOME'] = 'a'", "seen = dict(os.environ).get('HF_HOME')", "a"),
-        ("", "seen = os.getenv('RANK')", "1"),
+        pytest.param("", "seen = os.getenv('RANK')", "1", marks=pytest.mark.soak(release=True)),
         ("torch.relu = lambda: 'mine'", "from torch import relu; seen = relu()", "mine"),
         ("", "import mine", "None"),
-        (
+        pytest.param(
             "import deepspeed; torch.relu = deepspeed.relu",
             "from torch import relu; seen = relu()",
             "its",
+            marks=pytest.mark.soak(release=True),
         ),
-        ("sys.stderr = sys.stdout", "import sys; seen = sys.stderr is sys.stdout", "True"),
+        pytest.param(
+            "sys.stderr = sys.stdout",
+            "import sys; seen = sys.stderr is sys.stdout",
+            "True",
+            marks=pytest.mark.soak(release=True),
+        ),
         variant(
             "import functools; torch.relu = functools.partial(str, 5)",
             "from torch import relu; seen = relu()",

@@ -8,16 +8,15 @@ from tests.memory.advice.exits import LISTED
 from tests.memory.advice.jobs import Training
 from tests.memory.advice.remedies import REMEDIES
 
-SAMPLE = (
-    *("sum a passed meter", "let a line run after a resume"),
-    *("give a stream a state", "put a prefetcher inside"),
-)
+# `make test` tries the first two remedies, and the release check all four.
+SAMPLE = ("let a line run after a resume", "put a prefetcher inside")
+RELEASE_SAMPLE = ("sum a passed meter", "give a stream a state")
 
 
 def marks_of(name):
     if REMEDIES[name].needs_library:
         return [pytest.mark.extra]
-    return [] if name in SAMPLE else [pytest.mark.soak]
+    return [] if name in SAMPLE else [pytest.mark.soak(release=name in RELEASE_SAMPLE)]
 
 
 def run_until_advised(training, remedy):

@@ -101,6 +101,7 @@ RANDOM = """
 """
 
 
+@pytest.mark.soak(release=True)
 def test_a_random_stream_keeps_the_length_of_its_epoch(training):
     jobs = training(RANDOM).run(2, "stop 3").run(1, "kill 6")
     assert jobs.result[-1] == 24

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from tests.memory.found.rehearsal import Job, resumed
+from tests.support.variants import with_quick
 
 HEALTHY = {
     "loader_for_each_size": """
@@ -177,7 +178,7 @@ HEALTHY = {
 }
 
 
-@pytest.mark.parametrize("name", HEALTHY)
+@pytest.mark.parametrize("name", with_quick(HEALTHY, *[*HEALTHY][:6]))
 def test_a_script_with_such_a_block_ends_like_an_undisturbed_run(tmp_path, name):
     first = resumed(tmp_path, HEALTHY[name], stops=(17, 19), FOLDER=tmp_path)
 

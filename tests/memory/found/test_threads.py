@@ -50,7 +50,10 @@ with es.Manager() as manager:
 
 @pytest.mark.parametrize(
     ("loop", "options"),
-    [(IN_MEMORY, []), (IN_GROUPS, ["--replica-groups=1"])],
+    [
+        (IN_MEMORY, []),
+        pytest.param(IN_GROUPS, ["--replica-groups=1"], marks=pytest.mark.soak(release=True)),
+    ],
     ids=["in_memory", "in_groups"],
 )
 def test_a_thread_that_changes_containers_ends_no_job(spawn, tmp_path, loop, options):

@@ -62,6 +62,7 @@ def test_a_finished_training_is_extended_on_other_ranks(training):
     jobs.assert_undisturbed()
 
 
+@pytest.mark.soak(release=True)
 def test_half_the_batch_continues_at_the_same_sample(training):
     jobs = training(resizable=False).run(1, stop=4, batch_size=12).run(1, batch_size=6)
     assert "the batch size was 12, and is 6" in jobs.log()

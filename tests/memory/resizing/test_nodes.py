@@ -78,6 +78,7 @@ def test_nodes_may_have_different_numbers_of_ranks(training, lighthouse):
     jobs.assert_undisturbed()
 
 
+@pytest.mark.soak(release=True)
 def test_without_the_argument_a_new_node_is_a_spare_and_a_lost_one_is_awaited(training, lighthouse):
     jobs = training(resizable=False, holds=[3, 7])
     first, second = (jobs.add_node(lighthouse, "2:4", last_call_s=0.1) for _ in range(2))

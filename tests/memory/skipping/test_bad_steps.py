@@ -87,6 +87,7 @@ def test_failures_that_data_has_not_caused_skip_nothing(training):
     assert "so nothing is skipped. The fault was transient, and a GPU may be faulty" in job.log
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
@@ -119,6 +120,7 @@ def test_one_skip_too_many_ends_the_job_and_a_higher_limit_continues_it(training
     assert [step for step, _, _ in job.result()["skipped"]] == [6, 13]
 
 
+@pytest.mark.soak(release=True)
 def test_without_the_argument_the_second_failure_names_the_step_the_samples_and_the_remedy(
     training,
 ):

@@ -64,6 +64,7 @@ def test_two_groups_resume_before_the_checkpoint_that_a_flip_would_reach(
     assert run_groups(2, train, tmp_path, None, 19) == [(18, 1.0)] * 2
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("groups", "is_sharded"),
     [(1, False), *(pytest.param(2, it, marks=pytest.mark.soak) for it in (True, False))],
@@ -165,6 +166,7 @@ def test_no_emergency_saves_weights_that_were_found_to_differ(tmp_path, groups, 
     assert saved(tmp_path) == []
 
 
+@pytest.mark.soak(release=True)
 def test_another_group_writes_the_last_checkpoint_if_the_writer_is_outvoted(tmp_path):
     with contextlib.suppress(es.GroupDrained):
         run_groups(3, train, tmp_path, 6, 9)
@@ -188,6 +190,7 @@ def rejoin_from_a_flipped_donor(manager, group, groups, crashed):
     return table_of(net)[-1].item()
 
 
+@pytest.mark.soak(release=True)
 def test_a_donor_and_its_joiner_do_not_outvote_the_healthy_group():
     with pytest.raises(es.ReplicasDiffer):
         run_groups(3, rejoin_from_a_flipped_donor, 3, [])

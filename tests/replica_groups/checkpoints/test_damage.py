@@ -26,6 +26,7 @@ from tests.replica_groups.checkpoints.training import (
 )
 from tests.support.kit.groups import DEADLINE_S, run_groups
 from tests.support.kit.loop import make_step, wrap
+from tests.support.variants import with_quick
 from tests.support.waiting import wait_until
 
 DATA = "__0_0.distcp"
@@ -72,7 +73,18 @@ DAMAGES = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize(
+    "damage",
+    with_quick(
+        DAMAGES,
+        "a weight",
+        "the tree",
+        "the metadata",
+        "half the data",
+        "no metadata",
+        "the data of another step",
+    ),
+)
 def test_a_damaged_checkpoint_is_named_and_left_and_the_one_before_is_taken(
     tmp_path, nets, caplog, damage
 ):
@@ -134,7 +146,9 @@ def test_a_byte_that_changes_on_its_way_once_is_no_damage(tmp_path, nets, faulty
     assert "damaged" not in caplog.text
 
 
-@pytest.mark.parametrize("init_sync", [True, False])
+@pytest.mark.parametrize(
+    "init_sync", [True, pytest.param(False, marks=pytest.mark.soak(release=True))]
+)
 def test_all_groups_begin_at_the_step_before_a_damaged_one(tmp_path, nets, init_sync):
     flip_in(tmp_path / "step-2", "model.0.weight")
 

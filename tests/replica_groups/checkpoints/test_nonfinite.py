@@ -132,6 +132,7 @@ def spoil_one_shard(manager, group, folder):
     return began_at
 
 
+@pytest.mark.soak(release=True)
 def test_one_shard_that_is_not_finite_takes_all_ranks_of_all_groups_back(tmp_path):
     on = Processes(ranks=2, has_process_group=True)
     run_groups(2, spoil_one_shard, tmp_path, on=on)

@@ -91,9 +91,16 @@ def run(tmp_path):
     ("loop", "second", "why"),
     [
         ("steps", {"lr": 0.2}, "lr=0.2"),
-        ("steps", {"lr": 0.2, "after": evaluate}, "lr=0.2"),
-        ("steps", {"lr": 0.2, "after": pickle_whole}, "lr=0.2"),
-        ("while", {"lr": 0.2}, "lr=0.2"),
+        pytest.param(
+            "steps", {"lr": 0.2, "after": evaluate}, "lr=0.2", marks=pytest.mark.soak(release=True)
+        ),
+        pytest.param(
+            "steps",
+            {"lr": 0.2, "after": pickle_whole},
+            "lr=0.2",
+            marks=pytest.mark.soak(release=True),
+        ),
+        pytest.param("while", {"lr": 0.2}, "lr=0.2", marks=pytest.mark.soak(release=True)),
         ("steps", {"words": "--seed 2", "seed": 2}, "seed was 1, and is 2"),
     ],
 )
@@ -111,7 +118,9 @@ def test_a_run_that_exports_nothing_is_refused_when_its_manager_ends(run):
         run(lr=0.2, after=do_nothing)
 
 
-@pytest.mark.parametrize("loop", ["steps", "while"])
+@pytest.mark.parametrize(
+    "loop", [pytest.param("steps", marks=pytest.mark.soak(release=True)), "while"]
+)
 def test_a_finished_training_may_get_more_steps_or_another_loop(run, loop):
     run(loop=loop)
     assert run(loop=loop, lr=0.2, phases=(6,)) == [6, 6]

@@ -74,7 +74,7 @@ def samples_of_steps(*arguments, on=None):
         sampler_steps,
         pytest.param(constant_batch, marks=pytest.mark.soak(release=True)),
         pytest.param(accumulation, marks=pytest.mark.soak(release=True)),
-        shards,
+        pytest.param(shards, marks=pytest.mark.soak(release=True)),
         pytest.param(streams, marks=pytest.mark.soak(release=True)),
     ],
 )

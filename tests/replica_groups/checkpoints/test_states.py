@@ -68,13 +68,19 @@ def test_every_dtype_is_read_back_contiguous_strided_and_transposed(tmp_path):
     "wrap",
     [
         lambda inner: [inner],
-        lambda inner: (inner,),
-        lambda inner: collections.deque([inner]),
+        pytest.param(lambda inner: (inner,), marks=pytest.mark.soak(release=True)),
+        pytest.param(
+            lambda inner: collections.deque([inner]), marks=pytest.mark.soak(release=True)
+        ),
         lambda inner: collections.OrderedDict({1.5: inner}),
     ],
     ids=["list", "tuple", "deque", "dict"],
 )
-@pytest.mark.parametrize("innermost", [1, torch.ones(1)], ids=["number", "tensor"])
+@pytest.mark.parametrize(
+    "innermost",
+    [pytest.param(1, marks=pytest.mark.soak(release=True)), torch.ones(1)],
+    ids=["number", "tensor"],
+)
 def test_the_deepest_state_is_read_back_and_a_deeper_one_is_refused(tmp_path, wrap, innermost):
     """If each level doubled the work, this would never end."""
     deep = {"a": innermost}

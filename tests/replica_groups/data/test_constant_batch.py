@@ -115,7 +115,9 @@ def test_the_loss_falls_as_without_deaths() -> None:
     assert disturbed == pytest.approx(undisturbed, rel=0.1)
 
 
-@pytest.mark.parametrize("global_batch_size", [None, 12])
+@pytest.mark.parametrize(
+    "global_batch_size", [pytest.param(None, marks=pytest.mark.soak(release=True)), 12]
+)
 def test_a_group_that_joins_after_a_step_that_a_grad_scaler_skipped_costs_no_sample(
     global_batch_size: int | None,
 ) -> None:

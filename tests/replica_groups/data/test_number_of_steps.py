@@ -48,9 +48,18 @@ def run_job(samples, leaves_at, global_batch_size=12, workers=0):
     ("samples", "leaves_at"),
     [
         pytest.param(48, {1: 1}, id="early"),
-        pytest.param(48, {1: 2, 2: 2}, id="two in the last step but one"),
-        pytest.param(48, {2: 3}, id="in the last step of an epoch"),
-        pytest.param(48, {1: 6, 2: 7}, id="in the last step of the job"),
+        pytest.param(
+            48,
+            {1: 2, 2: 2},
+            id="two in the last step but one",
+            marks=pytest.mark.soak(release=True),
+        ),
+        pytest.param(
+            48, {2: 3}, id="in the last step of an epoch", marks=pytest.mark.soak(release=True)
+        ),
+        pytest.param(
+            48, {1: 6, 2: 7}, id="in the last step of the job", marks=pytest.mark.soak(release=True)
+        ),
         pytest.param(54, {1: 3, 2: 4}, id="epochs that end within a step"),
     ],
 )

@@ -176,6 +176,7 @@ def saves(manager, group, folder, steps):
     return net.state_dict()
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_of_copies_resumes_from_its_checkpoint_as_if_it_had_never_stopped(tmp_path):
     undisturbed = run_groups(2, saves, tmp_path / "one", 6, on=TWO_RANKS)
     run_groups(2, saves, tmp_path / "two", 3, on=TWO_RANKS)

@@ -240,7 +240,9 @@ def averaging(manager, group, folder, how):
     return shadows or average.module.state_dict(), running_loss
 
 
-@pytest.mark.parametrize("how", ["module", "tensors"])
+@pytest.mark.parametrize(
+    "how", ["module", pytest.param("tensors", marks=pytest.mark.soak(release=True))]
+)
 def test_a_job_with_a_found_average_joins_by_waiting_and_says_so_once(tmp_path, caplog, how):
     assert_same_weights(run_groups(2, averaging, tmp_path, how))
 
@@ -374,7 +376,14 @@ def train(folder, epochs, stop_at=None, **options):
         return (count, lengths, average.updates), average.module.state_dict()
 
 
-@pytest.mark.parametrize("stop_at", [5, 7, *(pytest.param(it, marks=SOAK) for it in (1, 4, 9, 14))])
+@pytest.mark.parametrize(
+    "stop_at",
+    [
+        pytest.param(5, marks=pytest.mark.soak(release=True)),
+        7,
+        *(pytest.param(it, marks=SOAK) for it in (1, 4, 9, 14)),
+    ],
+)
 def test_a_job_that_was_stopped_ends_as_an_undisturbed_one(tmp_path, stop_at):
     counts, average = train(tmp_path / "undisturbed", 3)
     train(tmp_path / "stopped", 3, stop_at)

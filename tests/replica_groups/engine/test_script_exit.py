@@ -52,6 +52,7 @@ def does_rejoined_group_train_on(older, lighthouse):
         older.wait(PATIENCE_S)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("script_end", "is_clean"),
     [

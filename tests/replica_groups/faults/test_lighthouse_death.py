@@ -33,6 +33,7 @@ def said(member: Running, words: str) -> bool:
     return any(words in line for line in member.logs)
 
 
+@pytest.mark.soak(release=True)
 def test_training_continues_without_a_lighthouse_and_when_it_is_back_nobody_is_disturbed(
     spawn: Spawner, tmp_path: Path
 ) -> None:

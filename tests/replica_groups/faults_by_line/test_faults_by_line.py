@@ -101,6 +101,7 @@ def fault_at(text, kind, **more):
     return dataclasses.replace(trial, line=line)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     ("trial", "without_fix", "finding"),
     [

@@ -10,15 +10,17 @@ import everstep as es
 from tests.replica_groups.generated_scripts.habits import LOOPS, Habits
 from tests.replica_groups.generated_scripts.script import EPOCHS, GROUPS, Script
 from tests.support.kit.groups import DEADLINE_S, Crash, run_groups
+from tests.support.variants import with_quick
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 
 
 def seeds(quick, soak):
-    """Each run of `len(LOOPS)` seeds has every kind of loop."""
-    later = range(quick * len(LOOPS), soak * len(LOOPS))
-    return [*range(later.start), *(pytest.param(it, marks=pytest.mark.soak) for it in later)]
+    """Each run of `len(LOOPS)` seeds has every kind of loop. The release check has the first run."""
+    later = range(len(LOOPS), soak * len(LOOPS))
+    first = with_quick(range(len(LOOPS)), *quick)
+    return [*first, *(pytest.param(it, marks=pytest.mark.soak) for it in later)]
 
 
 def run_alone(habits, folder, strikes_at=None, fault=None):
@@ -45,7 +47,7 @@ def lose_power(_manager):
     raise Crash
 
 
-@pytest.mark.parametrize("seed", seeds(quick=1, soak=70))
+@pytest.mark.parametrize("seed", seeds(quick=[0, 3], soak=70))
 def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_path):
     habits = Habits.of(seed)
     undisturbed, points = run_alone(habits, tmp_path / "undisturbed")
@@ -61,6 +63,7 @@ def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_
         assert result == undisturbed, (habits, point, fault)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop",
     [
@@ -78,6 +81,7 @@ def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_
         assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop", ["steps", pytest.param("exact", marks=pytest.mark.soak(release=True))]
 )
@@ -134,7 +138,7 @@ class Rejoin:
         return script.result()
 
 
-@pytest.mark.parametrize("seed", seeds(quick=1, soak=70))
+@pytest.mark.parametrize("seed", seeds(quick=[1, 3], soak=70))
 def test_a_group_that_rejoins_has_each_update_once(seed):
     habits = Habits.of(seed)
     choose = random.Random(seed)

@@ -83,6 +83,7 @@ def check_saving(saving, folder):
     assert {name: set(updates) for name, updates in versions.items()} == expected, story()
 
 
+@pytest.mark.soak(release=True)
 def test_a_writer_that_dies_loses_no_file_and_rejoins_with_the_best_model(tmp_path):
     check_saving(Saving(place="save"), tmp_path)
 
@@ -92,6 +93,7 @@ def test_a_checkpoint_gives_all_ranks_the_best_model_back(tmp_path):
     check_saving(Saving(is_resumed=True), tmp_path)
 
 
+@pytest.mark.soak(release=True)
 def test_the_code_after_the_loop_is_rerun_with_the_best_model(tmp_path):
     check_saving(Saving(victim=None, does_upload_fail=True), tmp_path)
 

@@ -49,7 +49,11 @@ def with_hook(manager, group, name):
 
 # Below its smallest normal number, float16 is rounded once here and twice by torch.
 @pytest.mark.parametrize(
-    ("name", "tolerance"), [("bf16_compress_hook", 0.0), ("fp16_compress_hook", 2e-3)]
+    ("name", "tolerance"),
+    [
+        ("bf16_compress_hook", 0.0),
+        pytest.param("fp16_compress_hook", 2e-3, marks=pytest.mark.soak(release=True)),
+    ],
 )
 def test_a_hook_of_torchs_gives_the_gradients_that_it_gives_under_ddp(name, tolerance):
     plain = Processes(ranks=2, has_process_group=True, has_manager=False)

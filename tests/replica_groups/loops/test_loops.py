@@ -44,12 +44,12 @@ IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and rejoin 
 LEARNED_AT = {"means_for_the_log": 5}
 # `make test` compares these with DDP. The other loops are their variants.
 COMPARED = (
-    *RESTARTED,
     *IN_PROCESSES,
-    *("accumulation_with_no_sync", "unused_parameters", "tied_weights", "sparse_embeddings"),
-    *("parameters_of_three_dtypes", "a_gradient_penalty", "the_step_takes_a_closure"),
-    *("layers_added_later", "clip_with_the_features_of_all", "the_first_process_stops_all"),
-    "a_compiled_model_and_a_compiled_step",
+    *("the_loop_of_most_tutorials", "batch_norm_with_several_passes", "a_gan"),
+    *("a_grad_scaler_with_an_overflow", "layers_thawed_one_by_one", "an_optimizer_built_anew"),
+    *("accumulation_with_no_sync", "unused_parameters", "parameters_of_three_dtypes"),
+    *("a_gradient_penalty", "the_step_takes_a_closure", "layers_added_later"),
+    *("clip_with_the_features_of_all", "the_first_process_stops_all"),
 )
 
 

@@ -92,7 +92,7 @@ def after(look, make):
 @pytest.mark.parametrize(
     "make",
     [
-        warm_up,
+        pytest.param(warm_up, marks=pytest.mark.soak(release=True)),
         pytest.param(linear, marks=pytest.mark.soak(release=True)),
         pytest.param(one_cycle, marks=pytest.mark.soak(release=True)),
         sequence,
@@ -108,7 +108,9 @@ def test_a_scheduler_that_is_made_after_start_step_resumes(tmp_path):
     assert_resumes(tmp_path, after(es.Manager.start_step, linear))
 
 
-@pytest.mark.parametrize("looks", [(True, False), (False, True)])
+@pytest.mark.parametrize(
+    "looks", [(True, False), pytest.param((False, True), marks=pytest.mark.soak(release=True))]
+)
 def test_a_script_may_gain_or_lose_its_look_at_the_step_between_two_starts(looks, tmp_path):
     first, second = (after(es.Manager.current_step if it else id, linear) for it in looks)
     resumed = start(tmp_path / "resumed", first, STOP) + start(tmp_path / "resumed", second, END)
@@ -175,7 +177,9 @@ def test_a_warm_up_that_has_ended_leaves_the_other_scheduler_its_interval_of_an_
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
-@pytest.mark.parametrize("is_made_after_the_update", [False, True])
+@pytest.mark.parametrize(
+    "is_made_after_the_update", [pytest.param(False, marks=pytest.mark.soak(release=True)), True]
+)
 def test_the_scheduler_of_a_later_phase_resumes(is_made_after_the_update, tmp_path):
     def script(training, steps):
         scheduler = None
@@ -255,7 +259,7 @@ def registered(training):
         from_last_epoch,
         pytest.param(fast_forwarded, marks=pytest.mark.soak(release=True)),
         pytest.param(with_an_offset, marks=pytest.mark.soak(release=True)),
-        registered,
+        pytest.param(registered, marks=pytest.mark.soak(release=True)),
     ],
 )
 def test_a_scheduler_that_the_script_brings_to_the_step_is_not_advanced_twice(
@@ -407,7 +411,10 @@ class ByHand:
     [pytest.param(id, marks=pytest.mark.soak(release=True)), es.Manager.start_step],
     ids=["early", "late"],
 )
-@pytest.mark.parametrize("kind", [WithDiLoCo, WithOuterOptimizer, ByHand])
+@pytest.mark.parametrize(
+    "kind",
+    [WithDiLoCo, pytest.param(WithOuterOptimizer, marks=pytest.mark.soak(release=True)), ByHand],
+)
 def test_the_scheduler_of_a_plain_optimizer_resumes(kind, look, tmp_path, caplog):
     assert_resumes(tmp_path, after(look, linear), kind=kind)
     assert not said(caplog, "LR ", logging.WARNING)

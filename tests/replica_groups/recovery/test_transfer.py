@@ -231,7 +231,9 @@ def test_a_fetch_that_was_aborted_before_it_ran_raises_at_once() -> None:
         fetch.abort()
 
 
-@pytest.mark.parametrize("how", ["close", "withdraw", "replace"])
+@pytest.mark.parametrize(
+    "how", ["close", "withdraw", pytest.param("replace", marks=pytest.mark.soak(release=True))]
+)
 def test_the_source_ends_it_in_the_middle(how: str) -> None:
     snapshot = Snapshot.lend(state_of(32), SMALL_CHUNKS)
     with serving(snapshot) as (server, url):

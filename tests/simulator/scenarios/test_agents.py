@@ -12,7 +12,7 @@ from tests.simulator.schedules import HASTY, LAN
 from tests.simulator.world import World
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.soak(release=True)), 2])
 def test_mixed_faults_of_members_and_agents_end_well(ranks: int) -> None:
     for seed in range(16 // ranks**3):
         outcome = World(seed, groups=2 + seed % 4, steps=8, ranks=ranks, agents=True).run()

@@ -47,7 +47,7 @@ def logged(world: World) -> list[str]:
     return lines
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak(release=True))])
 @pytest.mark.parametrize(
     "triggers",
     SCHEDULES.values(),
@@ -189,7 +189,7 @@ def test_a_group_that_was_a_learner_is_no_proof_that_its_quorum_made_no_step(
     assert isinstance(count_round(view), Won) is is_granted
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.soak(release=True)), 2])
 def test_schedules_with_faults_of_every_kind_end_well(ranks: int) -> None:
     for seed in range(12 // ranks**2):
         outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, allows_catch_up=True).run()

@@ -164,7 +164,11 @@ def worlds(faults, seeds, **types):
         yield world, world.run()
 
 
-@pytest.mark.parametrize("faults", [DEATHS, ANYTHING], ids=["deaths", "anything"])
+@pytest.mark.parametrize(
+    "faults",
+    [pytest.param(DEATHS, marks=pytest.mark.soak(release=True)), ANYTHING],
+    ids=["deaths", "anything"],
+)
 @pytest.mark.parametrize("seeds", [SEEDS, pytest.param(range(500), marks=pytest.mark.soak)])
 def test_rejoined_groups_end_with_the_older_ones_and_nobody_else_does(faults, seeds):
     relieved = 0

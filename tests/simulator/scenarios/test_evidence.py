@@ -254,7 +254,13 @@ class WaitsOnAfterTheEnd(Replica):
         return []
 
 
-@pytest.mark.parametrize(("replica", "result"), [(Replica, "ok"), (WaitsOnAfterTheEnd, "STUCK")])
+@pytest.mark.parametrize(
+    ("replica", "result"),
+    [
+        (Replica, "ok"),
+        pytest.param(WaitsOnAfterTheEnd, "STUCK", marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, result):
     outcome = OutageWorld(1754, groups=4, has_relays=False, replica_type=replica).run()
     assert outcome.result.startswith(result), outcome

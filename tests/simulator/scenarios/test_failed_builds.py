@@ -101,7 +101,11 @@ class TriesForEver(LighthouseMachine):
         self._rounds._builds = _BlamesNobody(config.path_pause_s)
 
 
-@pytest.mark.parametrize("are_killed", [True, False], ids=["a joiner", "a member"])
+@pytest.mark.parametrize(
+    "are_killed",
+    [True, pytest.param(False, marks=pytest.mark.soak(release=True))],
+    ids=["a joiner", "a member"],
+)
 def test_a_lighthouse_that_tries_for_ever_is_caught(are_killed):
     world = BrokenNodes(0, broken=1, are_killed=are_killed, lighthouse_type=TriesForEver)
     with pytest.raises(Violation, match=r"^\d{2,} rounds|livelock"):

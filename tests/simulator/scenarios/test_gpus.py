@@ -31,7 +31,7 @@ class TrustsResultsThatItIsSent(Process):
 @pytest.mark.parametrize(
     ("ranks", "allows_catch_up"),
     [
-        (1, False),
+        pytest.param(1, False, marks=pytest.mark.soak(release=True)),
         pytest.param(1, True, marks=pytest.mark.soak(release=True)),
         pytest.param(2, False, marks=pytest.mark.soak(release=True)),
         (2, True),

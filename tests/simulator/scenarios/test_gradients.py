@@ -39,7 +39,7 @@ def run(seed, **options):
 
 
 @pytest.mark.parametrize("has_gpus", [False, True])
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak(release=True))])
 def test_a_member_that_lacks_final_gradients_finds_them_in_its_own_buffer(ranks, has_gpus):
     for seed in range(8 // ranks):
         outcome = run(seed, ranks=ranks, has_gpus=has_gpus)

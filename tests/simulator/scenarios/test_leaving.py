@@ -13,6 +13,7 @@ from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
 from tests.simulator.schedules import LAN, at
 from tests.simulator.world import World
+from tests.support.variants import with_quick
 
 FOR_EVER_S = 1e6
 
@@ -93,7 +94,7 @@ def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: boo
     return have_left
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", with_quick(range(4), 0))
 @pytest.mark.parametrize("is_stop", [True, False])
 @pytest.mark.parametrize("lighthouse", [ContinuesWithoutIt, NeedsIt])
 def test_all_leave_after_one_step_within_their_grace(

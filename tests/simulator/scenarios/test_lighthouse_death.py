@@ -15,10 +15,18 @@ from tests.simulator.world import Outcome, World
 PLENTY = Faults(kill=3, join=1, drain=1, link=1, error=3)
 DEATHS = [(point, "lighthouse") for point in LIGHTHOUSE_POINTS]
 DEATHS += [(point, "lighthouse_sending") for point in dict.fromkeys(SENDING_POINTS)]
+# The schedules with a death at these points take ten times as long as the others.
+SLOW_POINTS = ("lighthouse:Failed", "lighthouse:Ready", "lighthouse:sent:Notice")
+
+
+def marked_deaths():
+    for point, fault in DEATHS:
+        marks = pytest.mark.soak(release=True) if point in SLOW_POINTS else ()
+        yield pytest.param(point, fault, id=point, marks=marks)
 
 
 @pytest.mark.parametrize("schedules", [3, pytest.param(6, marks=pytest.mark.soak)])
-@pytest.mark.parametrize(("point", "fault"), DEATHS, ids=[point for point, _ in DEATHS])
+@pytest.mark.parametrize(("point", "fault"), list(marked_deaths()))
 def test_the_lighthouse_may_die_at_any_point_of_a_round_and_again_at_its_next(
     point: str, fault: str, schedules: int
 ) -> None:
@@ -79,7 +87,13 @@ class ForgetsItsOwnQuorum(Replica):
         return self._known_quorums.get(quorum_id)
 
 
-@pytest.mark.parametrize(("replica", "result"), [(Replica, "ok"), (ForgetsItsOwnQuorum, "STUCK")])
+@pytest.mark.parametrize(
+    ("replica", "result"),
+    [
+        (Replica, "ok"),
+        pytest.param(ForgetsItsOwnQuorum, "STUCK", marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_joiners_get_in_after_a_crash_loop_and_a_restart_of_the_lighthouse_within_one_step(
     replica, result
 ):

@@ -10,6 +10,7 @@ from tests.simulator.budgets import Faults
 from tests.simulator.scenarios.slow_first_step import COMPILE_S, Compiles, Lighthouse
 from tests.simulator.schedules import LAN, at
 from tests.simulator.world import World
+from tests.support.variants import with_quick
 
 A_STEP_S = 0.5  # with all that comes with it, by those who are far enough already
 A_KILL = (at("VoteCast", "kill", nth=60, seconds=0.1),)
@@ -61,7 +62,7 @@ def steps_while_one_compiles(seed, lighthouse, process_type=Compiles) -> int:
     return steps
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", with_quick(range(8), 0, 1))
 def test_the_others_train_on_while_a_newcomer_compiles(seed: int) -> None:
     assert steps_while_one_compiles(seed, Lighthouse) >= 0.8 * COMPILE_S / A_STEP_S
 

@@ -147,7 +147,11 @@ def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(
             assert not story.operator.did, fates
 
 
-@pytest.mark.parametrize("agents", [False, True], ids=["alone", "with agents"])
+@pytest.mark.parametrize(
+    "agents",
+    [pytest.param(False, marks=pytest.mark.soak(release=True)), True],
+    ids=["alone", "with agents"],
+)
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 12), marks=pytest.mark.soak)])
 def test_drawn_outages_lose_nothing(agents: bool, seeds: range) -> None:
     outcomes = [OutageWorld(seed, groups=2 + seed % 3, agents=agents).run() for seed in seeds]

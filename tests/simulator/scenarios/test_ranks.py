@@ -9,9 +9,20 @@ from tests.simulator.budgets import OFFER_POINTS, SLOW_TRANSFERS, Faults, Trigge
 from tests.simulator.schedules import DIES_AS_IT_LETS_GO, HASTY, LAN, OFFERS, SLUGGISH
 from tests.simulator.teams import GROUP_ENDS_S
 from tests.simulator.world import World
+from tests.support.variants import with_quick
 
 
-@pytest.mark.parametrize("name", OFFERS)
+@pytest.mark.parametrize(
+    "name",
+    with_quick(
+        OFFERS,
+        "nothing happens",
+        "one donor dies",
+        "the joiner dies",
+        "the barrier fails for a donor",
+        "a donor is evicted",
+    ),
+)
 def test_a_fault_while_ranks_serve_live_state_ends_well(name: str) -> None:
     """Of the leader, or of its first follower, which has a barrier of its own."""
     groups, triggers = OFFERS[name]
@@ -56,7 +67,15 @@ def test_without_faults_ranks_open_no_round(ranks: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "point", ["Reduce", "RankUnitReduced", "Clip", "RankBallot", "VoteEnded", "View"]
+    "point",
+    [
+        "Reduce",
+        pytest.param("RankUnitReduced", marks=pytest.mark.soak(release=True)),
+        pytest.param("Clip", marks=pytest.mark.soak(release=True)),
+        "RankBallot",
+        pytest.param("VoteEnded", marks=pytest.mark.soak(release=True)),
+        "View",
+    ],
 )
 @pytest.mark.parametrize("victim", ["g1", "follower of g1"])
 def test_a_dead_rank_costs_its_group_and_no_other(point: str, victim: str) -> None:
@@ -83,7 +102,11 @@ def test_a_dead_rank_costs_its_group_and_no_other(point: str, victim: str) -> No
     assert struck > 0, "nobody reached the point"
 
 
-@pytest.mark.parametrize("nth", [4, 8], ids=["as its leader clips", "between two units"])
+@pytest.mark.parametrize(
+    "nth",
+    [4, pytest.param(8, marks=pytest.mark.soak(release=True))],
+    ids=["as its leader clips", "between two units"],
+)
 def test_a_stopped_follower_gets_its_group_evicted_and_it_comes_back(nth: int) -> None:
     """Its script is given what its leader's was, though the step is over: that one may wait for it in a collective."""
     for seed in range(6):

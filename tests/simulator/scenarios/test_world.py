@@ -19,6 +19,7 @@ from tests.simulator.schedules import (
 )
 from tests.simulator.world import World
 from tests.support.processes import Spawner
+from tests.support.variants import with_quick
 
 SEEDS_FILE = Path(__file__).with_name("seeds.txt")
 
@@ -35,7 +36,9 @@ def _regression_seeds() -> list[tuple[int, int, int, str]]:
 @pytest.mark.parametrize(
     ("seed", "groups", "steps", "what"), _regression_seeds(), ids=lambda value: str(value)[:40]
 )
-@pytest.mark.parametrize("has_relays", [False, True])
+@pytest.mark.parametrize(
+    "has_relays", [False, pytest.param(True, marks=pytest.mark.soak(release=True))]
+)
 def test_a_seed_that_once_failed_ends_well(
     seed: int, groups: int, steps: int, what: str, has_relays: bool
 ) -> None:
@@ -57,7 +60,7 @@ def test_mixed_faults_end_well(seeds: range) -> None:
         assert outcome.is_ok, str(outcome)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak(release=True))])
 def test_groups_that_join_step_the_same_optimizer_as_the_others(ranks: int) -> None:
     """In a GAN's loop each iteration has several steps."""
     for seed in range(12 // ranks):
@@ -67,7 +70,24 @@ def test_groups_that_join_step_the_same_optimizer_as_the_others(ranks: int) -> N
         assert outcome.is_ok, str(outcome)
 
 
-@pytest.mark.parametrize("name", MODEL_BUDGETS)
+@pytest.mark.parametrize(
+    "name",
+    with_quick(
+        MODEL_BUDGETS,
+        "rnd3",
+        "stk2",
+        "fork3",
+        "ep3",
+        "crash3b",
+        "susp3",
+        "link2",
+        "veto3",
+        "join2",
+        "joinlh",
+        "lhlh3",
+        "errs3",
+    ),
+)
 def test_a_budget_of_the_model_ends_well(name: str) -> None:
     groups, faults = MODEL_BUDGETS[name]
     for seed in range(2):
@@ -99,15 +119,22 @@ def test_a_fault_while_live_state_is_served_ends_well(name: str) -> None:
         assert world.faults.is_spent, f"{outcome}: the schedule never reached its points"
 
 
-def test_faults_while_state_moves_most_of_the_time_end_well() -> None:
-    for seed in range(16):
+@pytest.mark.parametrize(
+    "seeds", [range(5), pytest.param(range(16), marks=pytest.mark.soak(release=True))]
+)
+def test_faults_while_state_moves_most_of_the_time_end_well(seeds: range) -> None:
+    for seed in seeds:
         outcome = World(
             seed, groups=2 + seed % 4, steps=8, faults=MOVING_STATE, climate=SLOW_TRANSFERS
         ).run()
         assert outcome.is_ok, str(outcome)
 
 
-@pytest.mark.parametrize("climate", [LAN, HEAVY], ids=lambda climate: str(climate.name))
+@pytest.mark.parametrize(
+    "climate",
+    [LAN, pytest.param(HEAVY, marks=pytest.mark.soak(release=True))],
+    ids=lambda climate: str(climate.name),
+)
 def test_without_faults_there_is_no_round_and_nobody_is_evicted(climate: Climate) -> None:
     """Long compute and slow transfers are no failures: heartbeats continue."""
     for seed in range(5):
@@ -136,9 +163,12 @@ def test_a_switch_that_fails_for_a_moment_costs_nobody_his_place() -> None:
         assert {process.replica.evictions for process in world.living()} == {0}
 
 
-def test_faults_while_all_are_asked_to_leave_end_well() -> None:
+@pytest.mark.parametrize(
+    "seeds", [range(15), pytest.param(range(60), marks=pytest.mark.soak(release=True))]
+)
+def test_faults_while_all_are_asked_to_leave_end_well(seeds: range) -> None:
     ended = 0
-    for seed in range(60):
+    for seed in seeds:
         faults = Faults(drain=3, kill=1, link=1, stall=1, join=seed % 2, lighthouse=seed % 3 == 0)
         world = World(seed, groups=2 + seed % 2, steps=8, faults=faults)
         outcome = world.run()
@@ -147,8 +177,11 @@ def test_faults_while_all_are_asked_to_leave_end_well() -> None:
     assert ended
 
 
-def test_a_broken_path_costs_a_few_rounds_and_the_others_continue() -> None:
-    for seed in range(20):
+@pytest.mark.parametrize(
+    "seeds", [range(5), pytest.param(range(20), marks=pytest.mark.soak(release=True))]
+)
+def test_a_broken_path_costs_a_few_rounds_and_the_others_continue(seeds: range) -> None:
+    for seed in seeds:
         broken = Faults(
             broken_path=1 + seed % 3, kill=seed % 2, link=seed % 3 == 0, join=seed % 5 == 0
         )
@@ -158,8 +191,11 @@ def test_a_broken_path_costs_a_few_rounds_and_the_others_continue() -> None:
         assert any("broken_path" in fault for fault in outcome.faults)
 
 
-def test_who_differs_from_the_others_takes_over_their_state_and_costs_no_step() -> None:
-    for seed in range(20):
+@pytest.mark.parametrize(
+    "seeds", [range(6), pytest.param(range(20), marks=pytest.mark.soak(release=True))]
+)
+def test_who_differs_from_the_others_takes_over_their_state_and_costs_no_step(seeds: range) -> None:
+    for seed in seeds:
         world = World(seed, groups=4, steps=8, faults=Faults(differ=2), climate=LAN)
         outcome = world.run()
         assert outcome.result == "ok", str(outcome)
@@ -183,9 +219,12 @@ def test_a_newcomer_that_differs_incurably_ends_alone_and_costs_no_step(ranks: i
         assert len(world.living()) == 4 - outcome.faults.count("differ")
 
 
+@pytest.mark.parametrize(
+    "seeds", [range(8), pytest.param(range(40), marks=pytest.mark.soak(release=True))]
+)
 @pytest.mark.parametrize("is_incurable", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_faults_while_members_differ_end_well(is_incurable: bool) -> None:
-    for seed in range(40):
+def test_faults_while_members_differ_end_well(seeds: range, is_incurable: bool) -> None:
+    for seed in seeds:
         faults = Faults(
             differ=4,
             is_incurable=is_incurable,

@@ -67,7 +67,7 @@ def as_for_0_2_0(run, before=does_nothing):
 @pytest.mark.parametrize(
     "before",
     [
-        does_nothing,
+        pytest.param(does_nothing, marks=pytest.mark.soak(release=True)),
         pytest.param(prints_the_step, marks=pytest.mark.soak(release=True)),
         pytest.param(evaluates, marks=pytest.mark.soak(release=True)),
         probes_with_gradients,
@@ -108,7 +108,7 @@ def test_any_loop_catches_up_in_automatic_groups(monkeypatch, caplog):
     ("script", "join", "variable", "catches_up"),
     [
         (over_steps, "wait", "", False),
-        (over_steps, None, '"wait"\r', False),
+        pytest.param(over_steps, None, '"wait"\r', False, marks=pytest.mark.soak(release=True)),
         (as_for_0_2_0, "wait", "run_along", False),
         (as_for_0_2_0, "run_along", "wait", True),
         pytest.param(as_for_0_2_0, None, "run_along", True, marks=pytest.mark.soak(release=True)),

@@ -50,7 +50,13 @@ def ppo(run):
 
 
 @pytest.mark.parametrize(
-    ("join", "on"), [(None, None), ("wait", None), (None, Processes(ranks=2))], ids=str
+    ("join", "on"),
+    [
+        (None, None),
+        ("wait", None),
+        pytest.param(None, Processes(ranks=2), marks=pytest.mark.soak(release=True)),
+    ],
+    ids=str,
 )
 def test_a_group_that_rejoins_plays_with_the_jobs_weights(join, on):
     rejoined = with_a_rejoin(ppo, join=join, on=on)[-1]
@@ -78,7 +84,9 @@ def ppo_to_an_end(run):
     return rollouts
 
 
-@pytest.mark.parametrize("options", [{}, OVER_GROUP], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param(OVER_GROUP, marks=pytest.mark.soak(release=True))], ids=str
+)
 def test_a_validation_before_the_loop_makes_no_other_group_wait(options):
     def validates_for_long(run):
         model, update = counter(run.manager)

@@ -58,7 +58,10 @@ def raises():
 
 @pytest.mark.parametrize(
     ("state", "said"),
-    [(unknown_type, "own.noise is a Generator; only dict"), (raises, "ZeroDivisionError")],
+    [
+        (unknown_type, "own.noise is a Generator; only dict"),
+        pytest.param(raises, "ZeroDivisionError", marks=pytest.mark.soak(release=True)),
+    ],
 )
 def test_a_group_that_cannot_serve_trains_on_and_the_joiner_is_told_why(state, said, caplog):
     lives = [0, 0]

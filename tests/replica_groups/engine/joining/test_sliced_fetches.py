@@ -13,7 +13,10 @@ from tests.support.kit.rejoins import with_a_rejoin
 
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(4, marks=pytest.mark.soak)])
-@pytest.mark.parametrize(("join", "states_max"), [("wait", 1.1), ("run_along", 2.5)])
+@pytest.mark.parametrize(
+    ("join", "states_max"),
+    [("wait", 1.1), pytest.param("run_along", 2.5, marks=pytest.mark.soak(release=True))],
+)
 def test_it_fetches_the_state_as_one_rank_would_and_each_rank_gets_its_own(ranks, join, states_max):
     lives = with_a_rejoin(train, on=Processes(ranks=ranks), join=join)
     lives[0].assert_lost_no_step()

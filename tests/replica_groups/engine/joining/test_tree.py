@@ -51,7 +51,9 @@ def states_sent(lines):
     return sorted(round(states, 1) for states in sent.values())
 
 
-@pytest.mark.parametrize("transport", ["http", "process_group"])
+@pytest.mark.parametrize(
+    "transport", ["http", pytest.param("process_group", marks=pytest.mark.soak(release=True))]
+)
 @pytest.mark.parametrize(("are_equal", "expected"), [(False, [2, 2]), (True, [0, 0])])
 def test_a_start_is_a_tree_and_equal_weights_do_not_travel(caplog, transport, are_equal, expected):
     def script(manager, group):
@@ -194,6 +196,7 @@ class KillsTheLastToFinish(WithMark):
         return types.SimpleNamespace(run=run, abort=is_aborted.set, report=fetch.report)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_death_in_a_tree_repeats_no_transfer_and_aborts_no_step(tmp_path, ranks):
     transport = KillsTheLastToFinish(tmp_path / "finished")

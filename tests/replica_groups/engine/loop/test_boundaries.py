@@ -26,7 +26,9 @@ def updates_as_ppo_does(run, seed):
     return starts, net.state_dict()
 
 
-@pytest.mark.parametrize("join", ["wait", "run_along"])
+@pytest.mark.parametrize(
+    "join", [pytest.param("wait", marks=pytest.mark.soak(release=True)), "run_along"]
+)
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(30), marks=pytest.mark.soak)])
 def test_a_group_enters_at_the_top_however_many_steps_an_iteration_has(join, seeds):
     for seed in seeds:

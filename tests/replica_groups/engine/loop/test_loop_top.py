@@ -93,9 +93,18 @@ def assert_entered_at_once(lives, steps_per_iteration=1):
 
 
 @pytest.mark.parametrize("join", ["wait", "run_along"])
-@pytest.mark.parametrize("is_due", [rarely, at_random])
 @pytest.mark.parametrize(
-    "iterations", [over_steps, by_start_step, by_condition, over_epochs, over_shards]
+    "is_due", [pytest.param(rarely, marks=pytest.mark.soak(release=True)), at_random]
+)
+@pytest.mark.parametrize(
+    "iterations",
+    [
+        over_steps,
+        pytest.param(by_start_step, marks=pytest.mark.soak(release=True)),
+        by_condition,
+        over_epochs,
+        pytest.param(over_shards, marks=pytest.mark.soak(release=True)),
+    ],
 )
 def test_a_group_enters_at_the_next_iteration(iterations, is_due, join, caplog):
     assert_entered_at_once(with_a_rejoin(reduces_after_step, iterations, is_due, join=join))
@@ -150,7 +159,9 @@ def test_a_group_does_not_enter_at_the_start_of_a_second_optimizers_step():
     assert_entered_at_once(with_a_rejoin(script, join="wait"), steps_per_iteration=2)
 
 
-@pytest.mark.parametrize("iterations", [over_steps, over_epochs])
+@pytest.mark.parametrize(
+    "iterations", [over_steps, pytest.param(over_epochs, marks=pytest.mark.soak(release=True))]
+)
 def test_a_reduction_between_steps_does_not_send_the_gradients_again(iterations):
     def script(manager, _, reduces):
         model, optimizer = wrap(manager, torch.nn.Linear(512, 512))

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 import everstep as es
 from tests.support.kit.groups import run_groups
 from tests.support.kit.loop import sgd, wrap
+from tests.support.variants import with_quick
 
 EPOCHS = 2
 BATCHES = 4
@@ -133,7 +134,7 @@ def run(loop, folder, groups, stops_at=None):
     return scripts[0]
 
 
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("loop", with_quick(LOOPS, by_batches))
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.soak)])
 def test_a_stop_anywhere_and_a_resume_give_what_an_undisturbed_run_gives(loop, stride, tmp_path):
     undisturbed = run(loop, tmp_path / "undisturbed", 1)
@@ -142,6 +143,7 @@ def test_a_stop_anywhere_and_a_resume_give_what_an_undisturbed_run_gives(loop, s
         assert run(loop, tmp_path / str(point), 1).final == undisturbed.final, point
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop", [by_batches, *(pytest.param(it, marks=pytest.mark.soak) for it in LOOPS[1:])]
 )

@@ -127,7 +127,9 @@ def steps_with_old_gradients(manager, group, calls_submodules):
     return commits
 
 
-@pytest.mark.parametrize("calls_submodules", [True, False])
+@pytest.mark.parametrize(
+    "calls_submodules", [pytest.param(True, marks=pytest.mark.soak(release=True)), False]
+)
 def test_gradients_do_not_count_if_the_state_has_arrived_after_their_forward_pass(
     calls_submodules, caplog
 ):

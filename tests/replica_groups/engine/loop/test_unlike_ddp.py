@@ -38,9 +38,11 @@ def our_loader(manager):
     ("read", "words"),
     [
         (own_loader, ["es.DistributedSampler"]),
-        (own_generator, ["uses its own data loader"]),
+        pytest.param(
+            own_generator, ["uses its own data loader"], marks=pytest.mark.soak(release=True)
+        ),
         (our_sampler, []),
-        (our_loader, []),
+        pytest.param(our_loader, [], marks=pytest.mark.soak(release=True)),
     ],
 )
 def test_only_a_loader_that_starts_over_in_a_rejoined_group_is_named(read, words, caplog):

@@ -58,6 +58,7 @@ def leaves_parameters_unused(manager, group):
                 assert weight.grad is None
 
 
+@pytest.mark.soak(release=True)
 def test_three_ranks_may_each_use_other_parameters():
     run_groups(1, leaves_parameters_unused, on=Processes(ranks=3))
 

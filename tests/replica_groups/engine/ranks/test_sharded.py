@@ -25,6 +25,7 @@ SLOW = [kind for kind in KINDS if kind not in QUICK]
 KILLS = list(itertools.product(KINDS, ("forward", "backward"), (0, 1)))
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("kinds", [QUICK, pytest.param(SLOW, marks=pytest.mark.soak)], ids=",".join)
 def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(
     kinds: list[str], tmp_path: Path

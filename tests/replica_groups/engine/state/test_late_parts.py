@@ -36,7 +36,10 @@ def linear():
     return net
 
 
-@pytest.mark.parametrize("register", [register_object, register_functions])
+@pytest.mark.parametrize(
+    "register",
+    [register_object, pytest.param(register_functions, marks=pytest.mark.soak(release=True))],
+)
 def test_a_part_that_is_registered_after_the_forward_pass_resumes_at_once(register, tmp_path):
     def train(steps):
         counter = None

@@ -4,6 +4,8 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from tests.support.kit.job import Job, assert_nothing_lost, assert_same_bits
 
 STEP = 6
@@ -24,6 +26,7 @@ def kill_group_1(job: Job, are_others_there: Callable[[], bool]) -> None:
     job.running[1].process.kill()
 
 
+@pytest.mark.soak(release=True)
 def test_commit_without_a_second_vote_when_every_survivor_had_voted_ok() -> None:
     with Job(3) as job:
         job.start_all({0: TELLS_VOTE, 1: stops_in("vote"), 2: TELLS_VOTE})
@@ -107,6 +110,7 @@ def test_late_commit_by_who_had_voted_and_did_not_see_the_others_commit() -> Non
         assert_same_bits([late, other])
 
 
+@pytest.mark.soak(release=True)
 def test_three_groups_with_three_seeds_start_from_the_same_weights() -> None:
     with Job(3) as job:
         job.start_all({g: {"seed": 100 * g} for g in range(3)})

@@ -84,7 +84,7 @@ def everything(run, width):
 COUNTED = []
 
 
-@pytest.mark.parametrize("width", [8, WIDE])
+@pytest.mark.parametrize("width", [pytest.param(8, marks=pytest.mark.soak(release=True)), WIDE])
 def test_all_state_is_equal_to_the_bit_and_each_sample_counts_once(width):
     COUNTED.clear()
     assert_caught_up(with_a_rejoin(everything, width))
@@ -297,7 +297,13 @@ def iterated(run, iteration, iterations, width=8):
     return weights(net)
 
 
-@pytest.mark.parametrize("iteration", [noise_on_the_weights, other_weights_for_a_picture])
+@pytest.mark.parametrize(
+    "iteration",
+    [
+        pytest.param(noise_on_the_weights, marks=pytest.mark.soak(release=True)),
+        other_weights_for_a_picture,
+    ],
+)
 @pytest.mark.parametrize("iterations", [by_condition, by_start_step])
 def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
     """It waits, so nothing could repair a state that was taken over at another place."""
@@ -307,7 +313,7 @@ def test_a_group_enters_where_an_iteration_begins(iteration, iterations):
 
 
 @pytest.mark.parametrize("iteration", [noise_on_the_weights, other_weights_for_a_picture])
-@pytest.mark.parametrize("width", [8, WIDE])
+@pytest.mark.parametrize("width", [8, pytest.param(WIDE, marks=pytest.mark.soak(release=True))])
 def test_weights_that_were_there_for_a_moment_are_repaired_before_they_count(iteration, width):
     assert_caught_up(with_a_rejoin(iterated, iteration, by_own_count, width))
 
@@ -469,8 +475,10 @@ def donor_raises(run, net, model, optimizer):
     ("iteration", "why"),
     [
         (weights_stay_wrong, r"model.0.weight differs from the other groups' again"),
-        (script_is_elsewhere, "test_catching_up.py:"),
-        (script_objects, "a bad disk"),
+        pytest.param(
+            script_is_elsewhere, "test_catching_up.py:", marks=pytest.mark.soak(release=True)
+        ),
+        pytest.param(script_objects, "a bad disk", marks=pytest.mark.soak(release=True)),
         (donor_raises, "ZeroDivisionError"),
     ],
 )

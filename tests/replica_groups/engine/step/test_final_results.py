@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.support.kit.worker.manual_loops import LOOPS
+from tests.support.variants import with_quick
 
 STEPS_BEFORE = 3
 
@@ -33,15 +34,7 @@ def victim(loop: str, moment_s: float) -> dict[str, object]:
     return {"loop": loop, "die_after_s": moment_s, "after_steps": STEPS_BEFORE}
 
 
-@pytest.mark.parametrize(
-    "loop",
-    [
-        pytest.param(
-            it, marks=() if it in ("clips", "accumulates") else pytest.mark.soak(release=True)
-        )
-        for it in LOOPS
-    ],
-)
+@pytest.mark.parametrize("loop", with_quick(LOOPS, "accumulates"))
 def test_a_kill_leaves_equal_replicas_where_a_loop(loop: str) -> None:
     sweep(loop, [0.0008, 0.0025])
 

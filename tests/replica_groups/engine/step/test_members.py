@@ -10,6 +10,7 @@ from tests.support.kit.job import Job, assert_nothing_lost, assert_same_bits
 SAMPLES = 512
 
 
+@pytest.mark.soak(release=True)
 def test_each_sample_counts_once_an_epoch_while_a_group_comes_and_another_dies() -> None:
     with Job(3) as job:
         job.start_all({1: {"die_in": "backward", "at_step": 9}})
@@ -73,6 +74,7 @@ def test_a_death_within_an_inquiry_leaves_the_others_agreed_on_the_samples(victi
         assert_same_bits(survivors)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("all_have_views", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_who_lacks_a_gradient_that_another_script_has_clipped_finds_it_in_its_own_buffer(
     all_have_views: bool,
@@ -108,6 +110,7 @@ def test_a_failure_between_backward_and_step_costs_nothing_when_all_hold_the_ave
         assert all(member.granted() for member in members)
 
 
+@pytest.mark.soak(release=True)
 def test_a_quorum_below_min_replicas_waits_and_says_so_until_another_group_joins() -> None:
     with Job(2) as job:
         options = {"options": {"min_replicas": 2}}

@@ -19,6 +19,7 @@ from tests.replica_groups.engine.suspects.spoilt import (
 )
 from tests.support.kit.groups import Processes, run_groups
 from tests.support.kit.loop import assert_same_weights, make_step, wrap
+from tests.support.variants import with_quick
 
 
 def meets_a_bad_sample(manager, group, kind, how, ranks=1, workers=0):
@@ -45,7 +46,7 @@ def assert_skipped(results, expected):
     assert_same_weights([training.weights for training, _ in results])
 
 
-@pytest.mark.parametrize("groups", [2, 3])
+@pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak(release=True))])
 @pytest.mark.parametrize("kind", [*SOURCES, "streams"])
 def test_a_sample_that_gives_nan_is_tried_on_two_groups_and_costs_its_batch(kind, groups):
     assert_skipped(run_groups(groups, meets_a_bad_sample, kind, "nan"), BAD_BATCH)
@@ -71,7 +72,14 @@ def test_a_report_after_the_last_batch_of_a_step_may_mean_all_batches_of_that_ra
     assert_skipped(results, [*range(24, 32), *range(64, 80)])
 
 
-@pytest.mark.parametrize("kind", ["sampler", "constant batch", "shards"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("sampler", marks=pytest.mark.soak(release=True)),
+        "constant batch",
+        pytest.param("shards", marks=pytest.mark.soak(release=True)),
+    ],
+)
 def test_a_batch_that_the_script_reports_twice_is_skipped(kind):
     assert_skipped(run_groups(2, meets_a_bad_sample, kind, "reported"), BAD_BATCH)
 
@@ -79,7 +87,10 @@ def test_a_batch_that_the_script_reports_twice_is_skipped(kind):
 @pytest.mark.parametrize(
     ("kind", "how"),
     [
-        *((kind, "nan") for kind in SOURCES),
+        ("constant batch", "nan"),
+        ("constant shards", "nan"),
+        pytest.param("sampler", "nan", marks=pytest.mark.soak(release=True)),
+        pytest.param("shards", "nan", marks=pytest.mark.soak(release=True)),
         pytest.param("sampler", "reported", marks=pytest.mark.soak(release=True)),
         pytest.param("sampler", "skipped", marks=pytest.mark.soak(release=True)),
         pytest.param("shards", "skipped", marks=pytest.mark.soak(release=True)),
@@ -111,7 +122,7 @@ def test_a_job_that_resumes_knows_what_was_skipped(kind, tmp_path):
         assert (training.skipped, tries) == (BAD_BATCH, expected_tries)
 
 
-@pytest.mark.parametrize("kind", SOURCES)
+@pytest.mark.parametrize("kind", with_quick(SOURCES, "constant batch", "shards"))
 def test_a_batch_that_passes_on_another_group_is_trained_on(kind):
     failed = []
 

@@ -21,6 +21,7 @@ from tests.replica_groups.engine.suspects.spoilt import (
     train,
 )
 from tests.support.kit.groups import Crash, Processes, run_groups
+from tests.support.variants import with_quick
 
 
 def read(index):
@@ -45,7 +46,7 @@ def survivors_of(results):
     return [result for result in results if not isinstance(result, str)]
 
 
-@pytest.mark.parametrize("kind", SOURCES)
+@pytest.mark.parametrize("kind", with_quick(SOURCES, "sampler", "constant shards"))
 def test_a_sample_that_cannot_be_read_ends_two_groups_and_costs_its_batch(kind):
     (training,) = survivors_of(run_groups(3, cannot_read, kind, on=Processes(may_fail=True)))
     assert training.untrained == training.skipped == BAD_BATCH
@@ -60,7 +61,14 @@ def test_a_follower_that_raises_names_its_own_batch():
 
 
 # With "constant shards" the batch is the last of a step, whose error blames all of the step's.
-@pytest.mark.parametrize("kind", ["sampler", "constant batch", "shards"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param("sampler", marks=pytest.mark.soak(release=True)),
+        pytest.param("constant batch", marks=pytest.mark.soak(release=True)),
+        "shards",
+    ],
+)
 def test_the_last_holder_of_the_state_trains_on_without_the_batch(kind):
     (training,) = survivors_of(run_groups(2, cannot_read, kind, on=Processes(may_fail=True)))
     assert training.untrained == BAD_BATCH

@@ -82,6 +82,7 @@ def wait_for_why(spawn, tmp_path, text):
     return said[-1]
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "how", ["raises", *(pytest.param(it, marks=pytest.mark.soak) for it in ("crashes", "hangs"))]
 )
@@ -97,6 +98,7 @@ def test_of_two_groups_the_second_tries_a_fatal_batch_only_when_the_first_is_bac
     assert "postponed" not in wait_for_why(spawn, tmp_path, SKIPPED)
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_that_may_not_skip_ends_with_93_and_notifies(run, tmp_path):
     agent = run("nan", "--max-restarts", "auto", EVERSTEP_MAX_SKIPS="0")
     assert agent.wait(DEADLINE_S) == 93, agent.output()

@@ -71,7 +71,7 @@ def test_a_limit_that_is_no_count_is_refused_at_once(given, monkeypatch):
         es.Manager(max_skips=given)
 
 
-@pytest.mark.parametrize("steps", [3, 6])
+@pytest.mark.parametrize("steps", [pytest.param(3, marks=pytest.mark.soak(release=True)), 6])
 @pytest.mark.parametrize("is_repaired", [False, True])
 def test_a_nan_that_commits_is_reported_with_its_step_and_group(is_repaired, steps, caplog):
     def script(manager, group):

@@ -11,6 +11,7 @@ from tests.simulator.checkers import Violation
 from tests.simulator.scenarios.loops.broken_machines import AdmitsAtAnyStep
 from tests.simulator.scenarios.loops.epoch_job import HOUR_IN_STEPS, STEP_S, TIMEOUT_S, Job, Patient
 from tests.simulator.world import World
+from tests.support.variants import with_quick
 
 
 class HoldsOnlyForAWhile(Patient):
@@ -38,7 +39,7 @@ def random_schedule(seed):
     return world.run()
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", with_quick(range(24), *range(12)))
 def test_through_any_failures_groups_get_the_state_at_a_top_and_nowhere_else(seed):
     outcome = random_schedule(seed)
     assert outcome.is_ok, str(outcome)
