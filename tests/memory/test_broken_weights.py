@@ -172,7 +172,10 @@ def test_found_modules_the_optimizers_state_and_weights_that_begin_broken_are_ch
     assert run.log.count("the weights are finite again") == 4
 
 
-def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(job):
+@pytest.mark.parametrize(
+    "has_variants", [False, pytest.param(True, marks=pytest.mark.soak(release=True))]
+)
+def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(job, has_variants):
     source = f"""{DDP}
     def trial(name):
         inner = make_model(1500 if name == "flipped_small" else 4096)
@@ -211,9 +214,12 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
         except (es.Diverged, es.ReplicasDiffer) as error:
             print("raised", name, type(error).__name__, flush=True)
     """
-    healthy = ["right", "subgroup", "ignored", "own_bias", "repaired", "local_sgd", "lifted"]
-    healthy += ["merged", "merged_first", "merged_last", "flipped_frozen", "max_norm"]
-    differing = ["bypassed", "flipped", "flipped_small", "flipped_last"]
+    healthy = ["right", "own_bias", "lifted", "merged"]
+    differing = ["flipped"]
+    if has_variants:
+        healthy += ["subgroup", "ignored", "repaired", "local_sgd", "flipped_frozen", "max_norm"]
+        healthy += ["merged_first", "merged_last"]
+        differing += ["bypassed", "flipped_small", "flipped_last"]
     run = job(source, *differing, "statistics", *healthy, options=TWO_RANKS).wait()
 
     expected = [*(f"{it} ReplicasDiffer" for it in differing), "statistics Diverged"]
@@ -221,7 +227,7 @@ def test_a_sweep_catches_broken_trials_on_all_ranks_and_healthy_trials_finish(jo
     assert len(run.said("started")) == 1
     assert "statistics: the job has diverged: at step 11, model.module.1.running_mean" in run.log
     assert "own_bias: model.module.0.bias has differed between DDP's ranks since" in run.log
-    assert run.log.count("Such parameters are no longer compared") == 5
+    assert run.log.count("Such parameters are no longer compared") == (5 if has_variants else 1)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ from tests.memory import resumes
 from tests.support.kit.agents import start_agent, stderr_of
 
 DEADLINE_S = 240.0
+DEVIATING = ["hides_a_scale", "rounds", "hides_slow_weights"]
+RIGHT = [name for name in resumes.SCRIPTS if name not in DEVIATING]
 
 
 def resumed(spawn, folder, names):
@@ -21,12 +23,15 @@ def resumed(spawn, folder, names):
     return is_exact, dict(re.findall(r"<(\w+)>([^<]*)", stderr_of(agent)))
 
 
-def test_the_log_tells_right_resumes_from_wrong_ones_and_neither_falls_back(spawn, tmp_path):
-    is_exact, logs = resumed(spawn, tmp_path, resumes.SCRIPTS)
+@pytest.mark.parametrize(
+    "right",
+    [["masters_and_a_meter"], pytest.param(RIGHT, marks=pytest.mark.soak(release=True))],
+    ids=["one", "all"],
+)
+def test_the_log_tells_right_resumes_from_wrong_ones_and_neither_falls_back(spawn, tmp_path, right):
+    is_exact, logs = resumed(spawn, tmp_path, [*right, *DEVIATING])
 
-    groups = ("group_of_an_earlier_epoch", "group_of_this_epoch")
-    found = ("finds_average", "finds_patience")
-    for name in ("nested_average", "masters_and_a_meter", *groups, *found):
+    for name in right:
         assert is_exact[name], name
         assert re.search(r"matches [^;]* the gradients' norms, the weights' norms", logs[name])
     assert re.search(r"differs .* gradients' norms deviate by [\d.]+ %", logs["hides_a_scale"])

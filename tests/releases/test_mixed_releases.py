@@ -84,7 +84,7 @@ REFUSAL = f"the lighthouse runs Everstep {TODAY}, which serves no converted scri
 
 
 @pytest.fixture
-def start(spawn, tmp_path, monkeypatch):
+def start(spawn, tmp_path, tmp_path_factory, monkeypatch):
     """Return a function that starts a command of one release, with workers of another."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in_memory.py").write_text(IN_MEMORY)
@@ -93,13 +93,16 @@ def start(spawn, tmp_path, monkeypatch):
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text("the token of this test")
 
+    # The tests share each release's source, so that it is compiled only once.
+    sources = tmp_path_factory.getbasetemp()
+
     def start(release, *arguments, workers=None, **options):
         variables = {
-            "PYTHONPATH": recorded.source_of(workers or release, tmp_path),
+            "PYTHONPATH": recorded.source_of(workers or release, sources),
             "EVERSTEP_TOKEN_FILE": str(tmp_path / "token"),
             "OMP_NUM_THREADS": "1",
         }
-        command = ["-c", COMMAND, recorded.source_of(release, tmp_path), *arguments]
+        command = ["-c", COMMAND, recorded.source_of(release, sources), *arguments]
         return spawn(command, env=variables, **options)
 
     return start

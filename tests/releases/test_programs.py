@@ -10,7 +10,7 @@ import torch
 
 import everstep as es
 from everstep.settings.config import LighthouseSettings
-from tests.commands.manual.snippets import RUN_SNIPPETS
+from tests.commands.manual.snippets import RUN_SNIPPETS, WITHOUT_A_COMPILER
 from tests.memory import recipes
 from tests.releases import recorded
 from tests.support.kit.agents import start_agent
@@ -30,8 +30,15 @@ def blocks_of_the_manual() -> dict[str, str]:
     }
 
 
-def test_every_block_of_the_manual_runs_and_the_first_example_trains(spawn: Spawner) -> None:
+@pytest.mark.parametrize(
+    "has_compiler", [False, pytest.param(True, marks=pytest.mark.soak(release=True))]
+)
+def test_every_block_of_the_manual_runs_and_the_first_example_trains(
+    has_compiler: bool, spawn: Spawner
+) -> None:
     programs = blocks_of_the_manual()
+    if not has_compiler:
+        programs = {name: text.replace(*WITHOUT_A_COMPILER) for name, text in programs.items()}
     assert len(programs) > 10
     programs["example"] = (
         "import runpy, sys; sys.argv[1:] = ['--steps', '20']\n"

@@ -100,7 +100,9 @@ def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says
     assert listed
     for name, files in listed.items():
         use = re.compile(rf'(\.|"|def |^ +){name}\b', flags=re.MULTILINE)
-        assert {file for file, code in outside.items() if use.search(code)} == files, name
+        assert {
+            file for file, code in outside.items() if name in code and use.search(code)
+        } == files, name
 
 
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"

@@ -3,7 +3,7 @@
 import ast
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 
 PACKAGE = "everstep"
@@ -149,9 +149,15 @@ def read_sources(root: Path, folders: Iterable[str]) -> list[Source]:
     """All python files below these folders of the repository, in a fixed order."""
     paths = [path for folder in folders for path in sorted((root / folder).rglob("*.py"))]
     return [
-        Source(path.relative_to(root).as_posix(), path.read_text(encoding="utf-8"))
+        _shared_source(path.relative_to(root).as_posix(), path.read_text(encoding="utf-8"))
         for path in paths
     ]
+
+
+@cache
+def _shared_source(path: str, text: str) -> Source:
+    """Return the same object to all tests, since parsing the package takes seconds."""
+    return Source(path, text)
 
 
 def _is_dynamic_import(func: ast.expr) -> bool:

@@ -4,6 +4,8 @@ import dataclasses
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
+# Inductor needs a C++ compiler, and half a minute.
+WITHOUT_A_COMPILER = ("torch.compile(model)", 'torch.compile(model, backend="eager")')
 
 
 @dataclasses.dataclass(frozen=True)

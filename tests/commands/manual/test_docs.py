@@ -10,7 +10,7 @@ import pytest
 
 from everstep.commands.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
-from tests.commands.manual.snippets import ROOT, RUN_SNIPPETS, fences
+from tests.commands.manual.snippets import ROOT, RUN_SNIPPETS, WITHOUT_A_COMPILER, fences
 from tests.support.processes import Spawner
 
 DOCS = [
@@ -135,8 +135,6 @@ def test_the_generated_tables_are_what_the_code_says(spawn: Spawner) -> None:
 
 # integrations/test_streams.py has their like
 ELSEWHERE = r"(from|import) (webdataset|datasets|streaming)"
-# Inductor needs a C++ compiler, and half a minute.
-WITHOUT_A_COMPILER = ("torch.compile(model)", 'torch.compile(model, backend="eager")')
 
 
 def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None:

@@ -200,9 +200,7 @@ def test_a_file_in_utf_16_is_read_with_a_byte_order_mark_and_refused_without(tmp
             from_file(tmp_path, "nnodes: 2\n".encode(encoding))
 
 
-@pytest.mark.parametrize(
-    "before", ["", pytest.param("nnodes: ]", marks=pytest.mark.soak(release=True))]
-)
+@pytest.mark.parametrize("before", ["", "nnodes: ]"])
 def test_a_file_of_200_000_brackets_is_refused(tmp_path, before):
     with pytest.raises(ConfigError, match="is not valid YAML"):
         from_file(tmp_path, before + "[" * 200_000)

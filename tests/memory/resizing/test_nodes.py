@@ -43,10 +43,19 @@ def shrink_and_grow(jobs, lighthouse):
     jobs.assert_undisturbed()
 
 
-@pytest.mark.parametrize("directory", [None, pytest.param("stored", marks=pytest.mark.soak)])
-def test_a_job_shrinks_at_a_loss_and_grows_at_a_step_boundary(training, lighthouse, directory):
+@pytest.mark.parametrize(
+    ("kind", "directory"),
+    [
+        ("ddp", None),
+        pytest.param("fsdp2", None, marks=pytest.mark.soak(release=True)),
+        pytest.param("fsdp2", "stored", marks=pytest.mark.soak),
+    ],
+)
+def test_a_job_shrinks_at_a_loss_and_grows_at_a_step_boundary(
+    training, lighthouse, kind, directory
+):
     options = {"meters_from": 0, "per_rank": DECLARED, "holds": [5, 9, 13]}
-    shrink_and_grow(training(kind="fsdp2", directory=directory, **options), lighthouse)
+    shrink_and_grow(training(kind=kind, directory=directory, **options), lighthouse)
 
 
 @pytest.mark.soak

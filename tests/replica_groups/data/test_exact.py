@@ -1,5 +1,7 @@
 """With `exact=True`, the weights are those of one undisturbed process, whatever fails."""
 
+import itertools
+
 import pytest
 import torch
 
@@ -20,8 +22,13 @@ def assert_exact(job, on=None, **options):
         assert found[2]
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=soak) for seed in (0, 2))])
-@pytest.mark.parametrize("groups", [3, *(pytest.param(it, marks=soak) for it in (1, 2, 4, 5))])
+def groups_and_seeds():
+    marks = {(2, 0): (), (3, 1): soak(release=True)}
+    for case in itertools.product(range(1, 6), range(3)):
+        yield pytest.param(*case, marks=marks.get(case, soak))
+
+
+@pytest.mark.parametrize(("groups", "seed"), list(groups_and_seeds()))
 def test_kills_drains_joins_and_a_kill_of_all_change_no_weight(tmp_path, groups, seed):
     assert_exact(Job(tmp_path, groups, random_faults(seed, groups), workers=seed))
 

@@ -116,10 +116,10 @@ CASES = {
         triggers=PROPOSALS_APART,
     ),
     "a proposal is adopted on MAX alone": Sabotage(
-        replica=sabotage.AdoptsOnMaxAlone, expect="never had"
+        replica=sabotage.AdoptsOnMaxAlone, expect="never had", seed=23
     ),
     "results after a freeze count": Sabotage(
-        replica=sabotage.TakesLateResults, faults=BUSY, climate=LAN, seeds=400
+        replica=sabotage.TakesLateResults, faults=BUSY, climate=LAN, seed=15, seeds=400
     ),
     "a vote may change, and COMMIT is voted on again": Sabotage(
         replica=sabotage.ChangesItsVote,
@@ -151,10 +151,14 @@ CASES = {
         replica=sabotage.ReducesByTheCommitQuorum, expect="I1", seeds=100
     ),
     "attempts are not told": Sabotage(
-        replica=sabotage.ForgetsTheAttempt, faults=Faults(veto=20, error=3), climate=LAN, seeds=300
+        replica=sabotage.ForgetsTheAttempt,
+        faults=Faults(veto=20, error=3),
+        climate=LAN,
+        seed=30,
+        seeds=300,
     ),
     "an aborted process group is entered again": Sabotage(
-        replica=sabotage.EntersAnAbortedProcessGroupAgain, expect="others", seeds=100
+        replica=sabotage.EntersAnAbortedProcessGroupAgain, expect="others", seed=18, seeds=100
     ),
     "a vote is dropped at the freeze": Sabotage(
         replica=sabotage.DropsItsVoteWhenFrozen, expect="what cannot be", seeds=100
@@ -254,7 +258,7 @@ CASES = {
         lighthouse=sabotage.NeverOpensARoundForFailed, expect="STUCK"
     ),
     "a leader votes for its followers": Sabotage(
-        leader=sabotaged_ranks.VotesForItsFollowers, seed=5, seeds=10, ranks=2, steps=6, groups=4
+        leader=sabotaged_ranks.VotesForItsFollowers, seed=12, seeds=10, ranks=2, steps=6, groups=4
     ),
     "a leader gives a result that its followers do not hold": Sabotage(
         leader=sabotaged_ranks.ReducesForItsFollowers, expect="does not hold", ranks=2, steps=6

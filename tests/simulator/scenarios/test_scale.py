@@ -36,7 +36,14 @@ def work_of(groups: int) -> dict[str, int]:
     return work
 
 
-@pytest.mark.parametrize("groups", [250, pytest.param(2000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "groups",
+    [
+        100,
+        pytest.param(250, marks=pytest.mark.soak(release=True)),
+        pytest.param(2000, marks=pytest.mark.soak),
+    ],
+)
 def test_twice_as_many_groups_are_twice_the_work(groups: int) -> None:
     once, twice = work_of(groups), work_of(2 * groups)
     assert len(once) == 8
