@@ -39,6 +39,7 @@ def test_nan_is_found_in_the_slice_of_any_rank(tmp_path):
     assert all(f"model.{layer}.weight" in proof.read_text() for layer in range(4))
 
 
+@pytest.mark.soak(release=True)
 def test_an_emergency_save_is_sliced(tmp_path):
     on = Processes(ranks=2, has_process_group=True)
     states = run_groups(1, train, tmp_path, "emergency_save", on=on)

@@ -48,6 +48,7 @@ def check_rejoin(loop, dies_at, folder):
             assert_same(rejoined.results, stayed.results)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize(
     "loop",
     [

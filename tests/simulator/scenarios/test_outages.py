@@ -126,6 +126,7 @@ def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> No
         assert outcome.result == "ok", str(outcome)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     "journal",

@@ -82,6 +82,7 @@ def test_a_loop_over_steps_catches_up_whatever_comes_before_it(before, caplog):
     assert not said(caplog, HINT)
 
 
+@pytest.mark.soak(release=True)
 def test_all_ranks_catch_up_in_groups_that_join_before_their_loop_over_steps():
     lives = with_a_rejoin(over_steps, prints_the_step, join=None, on=TWO_RANKS)
     assert lives[2].catch_up_steps == lives[3].catch_up_steps != []

@@ -58,6 +58,7 @@ def _assert_seen(events: list[JobEvent], joiners: list[Running]) -> None:
         assert f"bytes={end.done_bytes} " in _recoveries(joiner)[0]
 
 
+@pytest.mark.soak(release=True)
 def test_a_donor_that_is_killed_while_its_state_is_read_costs_the_joiner_a_new_try_and_nobody_else_anything() -> (
     None
 ):

@@ -111,6 +111,7 @@ def test_a_group_enters_at_the_next_iteration(iterations, is_due, join, caplog):
     assert not said(caplog, "drops out")
 
 
+@pytest.mark.soak(release=True)
 def test_so_does_a_group_of_two_ranks():
     on = Processes(ranks=2)
     assert_entered_at_once(with_a_rejoin(reduces_after_step, over_steps, rarely, on=on))

@@ -43,6 +43,7 @@ def test_commit_without_a_second_vote_when_every_survivor_had_voted_ok() -> None
         assert survivors[0].steps[STEP - 1]["participants"] == 3
 
 
+@pytest.mark.soak(release=True)
 def test_what_every_script_was_given_stands_when_a_group_dies_between_backward_and_step() -> None:
     with Job(3) as job:
         hold = {"hold_at_step": STEP}
@@ -63,6 +64,7 @@ def test_what_every_script_was_given_stands_when_a_group_dies_between_backward_a
         assert survivors[0].steps[STEP - 1]["participants"] == 3
 
 
+@pytest.mark.soak(release=True)
 def test_the_kept_gradients_are_reduced_again_when_no_script_was_given_the_average() -> None:
     with Job(3) as job:
         job.start_all({1: stops_in("backward")})

@@ -154,6 +154,7 @@ def test_a_second_live_process_with_the_same_name_is_refused_and_the_first_conti
         assert_nothing_lost(members)
 
 
+@pytest.mark.soak(release=True)
 def test_a_joiner_with_other_tensor_shapes_is_told_which_and_the_others_continue() -> None:
     with Job(2) as job:
         job.start_all({1: {"die_in": "forward", "at_step": 4}})

@@ -106,6 +106,7 @@ def test_a_job_that_may_not_skip_ends_with_93_and_notifies(run, tmp_path):
     assert "max_skips=0" in (tmp_path / "told").read_text()
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_that_diverges_is_degraded_and_notifies(run, spawn, tmp_path):
     run("diverges")
     why = wait_for_why(spawn, tmp_path, "diverged at step 38, from group 1")
