@@ -84,7 +84,7 @@ REFUSAL = f"the lighthouse runs Everstep {TODAY}, which serves no converted scri
 
 
 @pytest.fixture
-def start(spawn, tmp_path, monkeypatch):
+def start(spawn, tmp_path, tmp_path_factory, monkeypatch):
     """Return a function that starts a command of one release, with workers of another."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in_memory.py").write_text(IN_MEMORY)
@@ -93,13 +93,16 @@ def start(spawn, tmp_path, monkeypatch):
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text("the token of this test")
 
+    # The tests share each release's source, so that it is compiled only once.
+    sources = tmp_path_factory.getbasetemp()
+
     def start(release, *arguments, workers=None, **options):
         variables = {
-            "PYTHONPATH": recorded.source_of(workers or release, tmp_path),
+            "PYTHONPATH": recorded.source_of(workers or release, sources),
             "EVERSTEP_TOKEN_FILE": str(tmp_path / "token"),
             "OMP_NUM_THREADS": "1",
         }
-        command = ["-c", COMMAND, recorded.source_of(release, tmp_path), *arguments]
+        command = ["-c", COMMAND, recorded.source_of(release, sources), *arguments]
         return spawn(command, env=variables, **options)
 
     return start
@@ -119,6 +122,7 @@ def assert_trains_through_a_kill(job, version):
     assert "release" not in job.output().replace(str(job.stdout_path.parent), "")
 
 
+@pytest.mark.soak(release=True)
 def test_a_job_of_the_last_release_trains_through_a_kill_against_todays_lighthouse(start):
     options = ["--lighthouse", lighthouse_of("today", start), *TWO_GROUPS]
     assert_trains_through_a_kill(start(LAST, "run", *options, "in_groups.py"), LAST)
@@ -256,7 +260,12 @@ def test_an_agent_of_the_last_release_restarts_todays_workers_from_memory(start,
     ("agent", "workers", "said"),
     [
         ("today", LAST, f"runs Everstep {TODAY}, and its workers run {LAST}"),
-        (BEFORE_LAST, "today", f"runs Everstep 0.9 or older, and its workers run {TODAY}"),
+        pytest.param(
+            BEFORE_LAST,
+            "today",
+            f"runs Everstep 0.9 or older, and its workers run {TODAY}",
+            marks=pytest.mark.soak(release=True),
+        ),
     ],
 )
 def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, workers, said):
@@ -279,7 +288,12 @@ def test_any_other_agent_starts_no_worker_and_does_not_retry(start, agent, worke
             f"runs Everstep 0.9 or older, and this process runs {TODAY}",
             marks=pytest.mark.soak(release=True),
         ),
-        ("today", BEFORE_LAST, f"runs Everstep {TODAY}, and this process runs 0.9 or older"),
+        pytest.param(
+            "today",
+            BEFORE_LAST,
+            f"runs Everstep {TODAY}, and this process runs 0.9 or older",
+            marks=pytest.mark.soak(release=True),
+        ),
     ],
 )
 def test_any_other_lighthouse_refuses_an_agent(start, lighthouse, agent, said):

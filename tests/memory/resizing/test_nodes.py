@@ -43,10 +43,19 @@ def shrink_and_grow(jobs, lighthouse):
     jobs.assert_undisturbed()
 
 
-@pytest.mark.parametrize("directory", [None, pytest.param("stored", marks=pytest.mark.soak)])
-def test_a_job_shrinks_at_a_loss_and_grows_at_a_step_boundary(training, lighthouse, directory):
+@pytest.mark.parametrize(
+    ("kind", "directory"),
+    [
+        ("ddp", None),
+        pytest.param("fsdp2", None, marks=pytest.mark.soak(release=True)),
+        pytest.param("fsdp2", "stored", marks=pytest.mark.soak),
+    ],
+)
+def test_a_job_shrinks_at_a_loss_and_grows_at_a_step_boundary(
+    training, lighthouse, kind, directory
+):
     options = {"meters_from": 0, "per_rank": DECLARED, "holds": [5, 9, 13]}
-    shrink_and_grow(training(kind="fsdp2", directory=directory, **options), lighthouse)
+    shrink_and_grow(training(kind=kind, directory=directory, **options), lighthouse)
 
 
 @pytest.mark.soak
@@ -78,6 +87,7 @@ def test_nodes_may_have_different_numbers_of_ranks(training, lighthouse):
     jobs.assert_undisturbed()
 
 
+@pytest.mark.soak(release=True)
 def test_without_the_argument_a_new_node_is_a_spare_and_a_lost_one_is_awaited(training, lighthouse):
     jobs = training(resizable=False, holds=[3, 7])
     first, second = (jobs.add_node(lighthouse, "2:4", last_call_s=0.1) for _ in range(2))

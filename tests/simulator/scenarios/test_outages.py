@@ -126,6 +126,7 @@ def test_no_agent_ends_a_group_for_an_old_record_that_has_never_heard_it() -> No
         assert outcome.result == "ok", str(outcome)
 
 
+@pytest.mark.soak(release=True)
 @pytest.mark.parametrize("groups", [2, pytest.param(3, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     "journal",
@@ -147,7 +148,11 @@ def test_whoever_dies_with_the_lighthouse_or_is_heard_late_nothing_is_lost(
             assert not story.operator.did, fates
 
 
-@pytest.mark.parametrize("agents", [False, True], ids=["alone", "with agents"])
+@pytest.mark.parametrize(
+    "agents",
+    [pytest.param(False, marks=pytest.mark.soak(release=True)), True],
+    ids=["alone", "with agents"],
+)
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 12), marks=pytest.mark.soak)])
 def test_drawn_outages_lose_nothing(agents: bool, seeds: range) -> None:
     outcomes = [OutageWorld(seed, groups=2 + seed % 3, agents=agents).run() for seed in seeds]
