@@ -11,6 +11,8 @@ from everstep.core.url_logins import without_login
 from everstep.errors import ConfigError, PeerLost, RecoveryFailed, TrainingFinished, first_line
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
+from everstep.storage.directory import Directory
+from everstep.storage.file_system import StorageFailed
 
 _CANNOT_LOAD = (
     "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "
@@ -29,6 +31,15 @@ def failing_with_peers() -> Iterator[None]:
         yield
     except OSError as error:
         raise PeerLost(f"another rank failed while the training began ({error})") from error
+
+
+@contextlib.contextmanager
+def using_directory(path: str) -> Iterator[Directory]:
+    """Raise a failure of the storage within the block as RecoveryFailed, which allows a restart."""
+    try:
+        yield Directory(path)
+    except StorageFailed as error:
+        raise RecoveryFailed(str(error)) from error
 
 
 def directory_error(

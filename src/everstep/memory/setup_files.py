@@ -18,7 +18,7 @@ import msgspec
 import xxhash
 
 from everstep.core.memory.messages import GetWriterState, LogOnce, WriterState
-from everstep.errors import RecoveryFailed
+from everstep.memory.errors import using_directory
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.text_files import TextFiles
 from everstep.monitor.file_writes import WRITES, Write
@@ -272,10 +272,8 @@ class SetupFiles:
 
     def _read(self, piece: str) -> bytes | None:
         """Return None if the piece is missing or damaged."""
-        try:
-            data = Directory(self._directory).storage.read(f"{FILE_PIECES}/{piece}")
-        except StorageFailed as error:
-            raise RecoveryFailed(str(error)) from error
+        with using_directory(self._directory) as directory:
+            data = directory.storage.read(f"{FILE_PIECES}/{piece}")
         return data if data and piece.endswith(xxhash.xxh3_64_hexdigest(data)) else None
 
 

@@ -32,6 +32,7 @@ import msgspec
 
 from everstep.core.hangs.learning import INTERVALS_MIN, SAFETY_FACTOR, WARM_UP, Peak, limit_for
 from everstep.core.hangs.stacks import OURS, exit_blockers, main_thread, own_line, waits_for_others
+from everstep.core.name_lists import first_names
 from everstep.core.node_reports import Stall, StepTimes
 
 # Until the limit is learned, it is at least this factor times `floor_s`.
@@ -397,10 +398,11 @@ def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> s
     """Say what the ranks do at each place. Only those at the first place are said to "hang"."""
     clauses = []
     for place in places[:LISTED_MAX]:
+        ranks = first_names(place.ranks, LISTED_MAX)
         if place.exit_blockers:
             threads = "thread" if len(place.exit_blockers) == 1 else "threads"
-            blockers = f"the non-daemon {threads} {_listed(place.exit_blockers)}"
-            clauses.append(f"{_listed(place.ranks)} cannot exit because of {blockers}")
+            blockers = f"the non-daemon {threads} {first_names(place.exit_blockers, LISTED_MAX)}"
+            clauses.append(f"{ranks} cannot exit because of {blockers}")
             continue
         if not place.line:
             verb = _Verb("shows no stacks", "show no stacks")
@@ -419,13 +421,8 @@ def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> s
         is_ambiguous = any(it is not place and it.line == place.line for it in places)
         line = place.exact_line if is_ambiguous else place.line
         at = f" at {line}" if line else ""
-        clauses.append(f"{_listed(place.ranks)} {does}{at}")
+        clauses.append(f"{ranks} {does}{at}")
     return "; ".join(clauses)
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - LISTED_MAX} more" if len(names) > LISTED_MAX else ""
-    return ", ".join(names[:LISTED_MAX]) + more
 
 
 def main_stacks(samples: Mapping[str, RankSample], first: str = "") -> str:

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from everstep.core.name_lists import first_names
 from everstep.state.contents.wrappers import is_wrapper, unwrapped_name
 from everstep.state.found.record import StructureRecord
 from everstep.torch_private.modules import hooks_of
@@ -144,8 +145,6 @@ def _hooks_in(owner: object, name: str) -> Iterator[str]:
 
 def _text(template: str, added: list[str], removed: list[str], switches: list[str]) -> str:
     changes = [*(f"added {it}" for it in added), *(f"removed {it}" for it in removed)]
-    hidden = len(changes) - NAMED_MAX
-    listed = ", ".join(changes[:NAMED_MAX]) + (f" and {hidden:,} more" if hidden > 0 else "")
     names = json.dumps(sorted(switches), ensure_ascii=False)
     remedy = _WITH_SWITCHES.format(names=names) if switches else _WITHOUT_SWITCHES
-    return template.format(changes=listed, remedy=remedy)
+    return template.format(changes=first_names(changes, NAMED_MAX), remedy=remedy)

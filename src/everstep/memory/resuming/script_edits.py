@@ -6,6 +6,7 @@ The next job compares its own setup with that. A key of a dict or an attribute o
 up, and that the checkpoint lacks, was deleted by the training.
 """
 
+import functools
 import re
 import struct
 import sys
@@ -16,6 +17,7 @@ import msgspec
 import xxhash
 
 from everstep.core.memory.messages import LogOnce
+from everstep.core.name_lists import first_names
 from everstep.state.contents import tags
 from everstep.state.contents.adapters import DataAdapter, adapter_of
 from everstep.state.contents.differences import AllowedDifferences
@@ -110,13 +112,14 @@ class ScriptEdits:
 
     def about_load(self) -> Iterator[LogOnce]:
         """Say which objects and keys were missing in the loads so far."""
-        if names := _listed([repr(it) for it in sorted(self.allowed.only_in_script)]):
+        listed = functools.partial(first_names, count_max=KEYS_SHOWN_MAX)
+        if names := listed([repr(it) for it in sorted(self.allowed.only_in_script)]):
             yield LogOnce(f"not restored, since the checkpoint lacks it: the optional {names}")
-        if names := _listed([repr(it) for it in sorted(self.allowed.only_in_checkpoint)]):
+        if names := listed([repr(it) for it in sorted(self.allowed.only_in_checkpoint)]):
             yield LogOnce(f"not restored, since the script lacks it: the optional {names}")
-        if paths := _listed([path for path, stays in self._lacking.items() if stays]):
+        if paths := listed([path for path, stays in self._lacking.items() if stays]):
             yield LogOnce(f"new in the script, and not changed by the resume: {paths}")
-        if paths := _listed([path for path, stays in self._lacking.items() if not stays]):
+        if paths := listed([path for path, stays in self._lacking.items() if not stays]):
             why = _NOT_RECORDED if self._saved is None else _MAY_BE_LOADED
             text = f"the resume drops {paths}, which the checkpoint lacks. {why}"
             yield LogOnce(text, is_warning=True)
@@ -157,8 +160,3 @@ def _hash_of_options() -> int:
 
 def _hashes_in(setup: ScriptSetup | None) -> set[int]:
     return set() if setup is None else {it for (it,) in _HASH.iter_unpack(setup.keys)}
-
-
-def _listed(names: Collection[str]) -> str:
-    hidden = len(names) - KEYS_SHOWN_MAX
-    return ", ".join(list(names)[:KEYS_SHOWN_MAX]) + (f" and {hidden:,} more" if hidden > 0 else "")

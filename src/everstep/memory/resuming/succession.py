@@ -8,7 +8,6 @@ import contextlib
 import math
 import shlex
 import time
-from collections.abc import Iterator
 
 import msgspec
 
@@ -16,15 +15,12 @@ from everstep.core.memory.choice import Choice, ResumeAction
 from everstep.core.memory.messages import LogOnce
 from everstep.core.memory.parts import CheckpointKind
 from everstep.core.url_logins import without_login
-from everstep.errors import RecoveryFailed
-from everstep.memory.errors import directory_error, failing_with_peers
+from everstep.memory.errors import directory_error, failing_with_peers, using_directory
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.nodes.peers import Peers
 from everstep.memory.options import Options
 from everstep.memory.resuming.experiment import Experiment
 from everstep.state.objects import Objects
-from everstep.storage.directory import Directory
-from everstep.storage.file_system import StorageFailed
 from everstep.storage.names import Mark, parse_folder_name
 from everstep.storage.pruning import STARTS_KEPT, keep_start
 
@@ -138,7 +134,7 @@ class Succession:
             return
         saved = None if self._saved is None else self._saved.experiment
         has_other_arguments = saved is None or saved.arguments != own.arguments
-        with self._directory() as directory:
+        with using_directory(self._options.directory) as directory:
             if stored.kind is CheckpointKind.FINAL and choice.is_stage_complete:
                 directory.storage.create_if_missing(Mark.KEPT.of(choice.folder))
                 self._agent.tell(LogOnce(_KEEPS_FINAL.format(choice.folder)))
@@ -155,7 +151,7 @@ class Succession:
         if not is_beyond:
             return False
         # An earlier job may have carried out a rollback to this checkpoint, and stored nothing.
-        with self._directory() as directory:
+        with using_directory(self._options.directory) as directory:
             return Mark.KEPT.of(self._choice.folder) not in directory.storage.names()
 
     def note_abandoned(self, start: int) -> None:
@@ -178,10 +174,3 @@ class Succession:
             reach=max(reach, self._passed_over),
             passed_over=self._passed_over,
         )
-
-    @contextlib.contextmanager
-    def _directory(self) -> Iterator[Directory]:
-        try:
-            yield Directory(self._options.directory)
-        except StorageFailed as error:
-            raise RecoveryFailed(str(error)) from error

@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable
 from typing import Any
 
+from everstep.core.name_lists import first_names
 from everstep.core.status.explanation import size_text
 from everstep.errors import ConfigError
 from everstep.state.contents.encoder import Encoder
@@ -102,8 +103,7 @@ def restored(paths: Collection[Path]) -> str:
 
 
 def listed(names: list[str]) -> str:
-    hidden = len(names) - NAMES_MAX
-    return ", ".join(names[:NAMES_MAX]) + (f" and {hidden:,} more" if hidden > 0 else "")
+    return first_names(names, NAMES_MAX)
 
 
 def check_names(argument: str, names: Collection[str], search: Search) -> None:

@@ -14,6 +14,7 @@ from everstep.core.failover.messages import Course, DuplicateJob
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
+from everstep.core.name_lists import first_names
 from everstep.core.types import MemberId
 
 LISTED_NAMES_MAX = 8
@@ -143,7 +144,7 @@ def describe_missed(state: JobState, now: float) -> str:
             f"{how_to_declare_dead(state, names[0], now)}"
         )
     return (
-        f"groups {_listed(names)} may hold the job's state, and have been unreachable since "
+        f"groups {first_names(names, LISTED_NAMES_MAX)} may hold the job's state, and have been unreachable since "
         f"{since}. Restore the connection to their processes if they may still be alive: "
         "restarting a group discards the state that it holds. For each group that is permanently "
         f"lost, run a command like `{_command(config, 'drain', names[0])}`. "
@@ -210,16 +211,12 @@ def _describe_state(config: JobConfig, state: ConflictingState) -> str:
         return f"the state of other processes with the same names has reached step {state.step:,}"
     noun = "groups" if len(state.groups) > 1 else "group"
     keep = _command(config, "keep", state.groups[0])
-    return f"the state of {noun} {_listed(state.groups)} has reached step {state.step:,} (`{keep}`)"
+    names = first_names(state.groups, LISTED_NAMES_MAX)
+    return f"the state of {noun} {names} has reached step {state.step:,} (`{keep}`)"
 
 
 def _command(config: JobConfig, name: str, *arguments: str) -> str:
     return everstep_command(name, *arguments, job=config.job_id, **config.options)
-
-
-def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - LISTED_NAMES_MAX} more" if len(names) > LISTED_NAMES_MAX else ""
-    return ", ".join(names[:LISTED_NAMES_MAX]) + more
 
 
 def _time_of_day(config: JobConfig, instant: float) -> str:
