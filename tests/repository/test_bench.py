@@ -60,6 +60,13 @@ def test_the_search_for_variables_is_measured_beside_a_plain_save(run: Run) -> N
     assert figures.keys() >= {"added_ms", "ratio", "added_waits"}
 
 
+@pytest.mark.soak
+def test_a_scripts_size_is_measured_in_both_modes_beside_torch_save(run: Run) -> None:
+    figures = run("bench/memory/script_sizes.py", "--only", "Counts", "--small")
+    assert [name.split()[-1] for name in figures] == ["torch_save", "memory", "groups"]
+    assert all(it["step"] > 0 and it["resume"] > 0 for it in figures.values())
+
+
 def test_benchmarks_and_examples_import_only_what_there_is(spawn: Spawner) -> None:
     """Most of them run in the soak only."""
     files = [*ROOT.glob("bench/**/*.py"), *ROOT.glob("examples/**/*.py")]

@@ -12,7 +12,7 @@ from everstep.errors import ConfigError, PeerLost, RecoveryFailed, TrainingFinis
 from everstep.memory.nodes.agent_client import AgentClient
 from everstep.memory.options import Options
 from everstep.storage.directory import Directory
-from everstep.storage.file_system import StorageFailed
+from everstep.storage.file_system import RETRY_S, StorageFailed
 
 _CANNOT_LOAD = (
     "its checkpoint does not fit this script: {}. Nothing was overwritten. Undo the change to the "
@@ -34,10 +34,10 @@ def failing_with_peers() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def using_directory(path: str) -> Iterator[Directory]:
+def using_directory(path: str, retry_s: float = RETRY_S) -> Iterator[Directory]:
     """Raise a failure of the storage within the block as RecoveryFailed, which allows a restart."""
     try:
-        yield Directory(path)
+        yield Directory(path, retry_s)
     except StorageFailed as error:
         raise RecoveryFailed(str(error)) from error
 

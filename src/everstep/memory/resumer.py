@@ -155,7 +155,7 @@ class Resumer:
                 allows_finished=options.allow_finished,
                 is_restart=node.is_restart,
                 has_discarded=has_discarded,
-                is_resizable=options.is_resizable,
+                is_resizable=options.resizable,
             )
             try:
                 choice, parts = agreement.begin(agent, peers, options, situation)

@@ -209,7 +209,7 @@ class BatchConversion(BatchAdaptation):
 def _keeps_order(steps: TrainerSteps) -> bool:
     """Return whether the data is to have the same order on any number of ranks."""
     if steps.target is None or not steps.target.passes:
-        return steps.memory.options.is_resizable
+        return steps.memory.options.resizable
     # An epoch that has begun must continue in its order.
     batchings = (it.bookmark.batching for it in steps.target.passes)
     return all(it and it.order and it.order.kind is OrderKind.DISTRIBUTED for it in batchings)

@@ -153,7 +153,7 @@ class ScheduleResume:
     def follow_script(self, script: ScriptState, *, was_restored: bool) -> None:
         """After `begin`, also follow the optimizers and schedulers that the script has not passed."""
         self._script = script
-        self._may_change_batch = self._options.is_resizable and not divides_by_ranks(script.source)
+        self._may_change_batch = self._options.resizable and not divides_by_ranks(script.source)
         self.edits.follow(script.optimization, may_be_positioned=was_restored)
 
     def command(self, script: ScriptState | None) -> int:
@@ -168,7 +168,7 @@ class ScheduleResume:
             name: rank_schedules.record_schedule(it, self._world_size, self._steps_left())
             for name, it in self._stepped_per_rank().items()
         }
-        if self._options.is_resizable and (why := self._why_ranks_are_fixed(per_rank)):
+        if self._options.resizable and (why := self._why_ranks_are_fixed(per_rank)):
             self._sizes.keep_size(why)
         return ScheduleRecord(
             settings=self.edits.record(),
