@@ -143,9 +143,13 @@ def make_job(manager, folder):
     model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, folder, every_steps=1, keep=1)
 
-    def train(steps):
+    def train(steps, *, other_ends_at=None):
         for _ in manager.steps(steps):
             wait_for_saves()
+            if manager.current_step() == other_ends_at:
+                # A late mark would make the folder again, after this group has deleted it.
+                mark = f"step-{other_ends_at}/everstep.finished"
+                wait_until(lambda it=mark: any(folder.rglob(it)), DEADLINE_S)
             make_step(model, optimizer, torch.randn(6, 4))
 
     return train
@@ -153,7 +157,7 @@ def make_job(manager, folder):
 
 def test_a_start_leaves_the_folder_to_a_job_whose_lighthouse_says_that_it_trains(tmp_path, caplog):
     def later(manager, group):
-        make_job(manager, tmp_path)(9 if group else 7)
+        make_job(manager, tmp_path)(9 if group else 7, other_ends_at=7)
 
     def earlier(manager, _):
         net = torch.nn.Linear(4, 1)
@@ -189,7 +193,7 @@ def test_a_claim_with_a_useless_note_is_taken_over(tmp_path, note):
 
 def test_a_group_that_writes_in_place_of_another_is_the_same_job(tmp_path, caplog):
     def script(manager, group):
-        make_job(manager, tmp_path)(4 if group else 2)
+        make_job(manager, tmp_path)(4 if group else 2, other_ends_at=2)
         wait_for_saves()
 
     run_groups(2, script)
