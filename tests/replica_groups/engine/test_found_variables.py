@@ -240,6 +240,13 @@ def averaging(manager, group, folder, how):
     return shadows or average.module.state_dict(), running_loss
 
 
+@pytest.fixture
+def _default_join_mode(monkeypatch):
+    """The release check chooses a mode for all other tests."""
+    monkeypatch.delenv("EVERSTEP_JOIN", raising=False)
+
+
+@pytest.mark.usefixtures("_default_join_mode")
 @pytest.mark.parametrize(
     "how", ["module", pytest.param("tensors", marks=pytest.mark.soak(release=True))]
 )
@@ -251,6 +258,7 @@ def test_a_job_with_a_found_average_joins_by_waiting_and_says_so_once(tmp_path, 
     assert "manager.register()" in line
 
 
+@pytest.mark.usefixtures("_default_join_mode")
 @pytest.mark.parametrize("how", ["registered", "function"])
 def test_registering_the_average_avoids_the_pause_and_a_running_loss_causes_none(
     tmp_path, caplog, how
