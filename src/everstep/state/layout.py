@@ -229,9 +229,11 @@ def _packed_items(
 
 def _packed_members(members: list[Any], path: str, depth: int) -> object:
     """Sort a set, so that it has the same bytes although each process hashes strings differently."""
-    if set(map(type, members)) in ({int}, {str}) and (encoded := _encoded_at_once(sorted(members))):
-        return encoded
-    return sorted((_packed_key(each, path, depth) for each in members), key=encode)
+    types = set(map(type, members))
+    if not (types <= _PLAIN_KEYS and _encoded_at_once(members)):
+        return sorted((_packed_key(each, path, depth) for each in members), key=encode)
+    # Stored checksums depend on the order of the encodings. These numbers have that order anyway.
+    return sorted(members, key=None if types == {int} and min(members) >= 0 else encode)
 
 
 def _packed_dict(

@@ -60,6 +60,37 @@ HEALTHY = {
             objects["meter"] = Counting()
         """,
     ),
+    "a thread flushes a meter": loop(
+        """
+            x = stream.next_batch()
+            meter.add(x)
+            pool.submit(meter.flush)
+        """,
+        setup="""
+            class Flushing(Meter):
+                flushes = 0
+                def flush(self):
+                    self.count = 0
+                    self.flushes += 1
+                    return torch.zeros(())
+            objects["meter"] = meter = Flushing()
+        """,
+    ),
+    "the loop waits for many small reads": loop(
+        """
+            pool.submit(lambda: [next(tokens) for _ in range(20_000)]).result()
+            x = stream.next_batch()
+        """,
+        setup="""
+            class Tokens(Meter):
+                def __iter__(self):
+                    while True:
+                        self.count += 1
+                        yield self.count
+            objects["tokens"] = Tokens()
+            tokens = iter(objects["tokens"])
+        """,
+    ),
     "a thread normalizes": loop(
         """
             x = stream.next_batch()

@@ -551,8 +551,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
         """Raise ConfigError in the training step of a job with several processes."""
-        is_training = self.lightning_module._current_fx_name == "training_step"
-        if is_training and self._manager is not None and announced_workers(self._manager) > 1:
+        has_others = self._manager is not None and announced_workers(self._manager) > 1
+        if has_others and self.lightning_module._current_fx_name == "training_step":
             raise ConfigError(_GATHERS)
         return super().all_gather(tensor, *args, **kwargs)
 

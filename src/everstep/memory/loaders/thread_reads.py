@@ -19,7 +19,13 @@ from types import CodeType, FrameType
 import numpy
 import torch
 
-from everstep.memory.loaders.read_ahead import PAUSE_S, has_other_threads, saved_integers, without
+from everstep.memory.loaders.read_ahead import (
+    PAUSE_S,
+    Integers,
+    has_other_threads,
+    saved_integers,
+    without,
+)
 from everstep.memory.resizing import trees
 from everstep.monitor.calls import listen
 from everstep.state.objects import Objects
@@ -31,6 +37,8 @@ READ_S = 2.0
 # A training thread that uses no CPU for this long waits too, as in a loop with `sleep()`.
 IDLE_S = 0.5
 POLL_S = 0.01
+# Once the training has waited for this many held calls, no more are held until its step ends.
+WAITS_MAX = 2
 
 _ARRAYS = (torch.Tensor, numpy.ndarray)
 _ITERATING = ("__iter__", "__next__")
@@ -66,6 +74,7 @@ class ThreadReads(contextlib.ExitStack):
         self._methods: set[CodeType] = set()
         # Another thread sets this. After a timeout it stays, so a step is delayed only once.
         self._held: _Call | None = None
+        self._waits = 0
 
     def watch(self) -> None:
         # The listeners outlive this, and must not keep the objects alive.
@@ -84,6 +93,7 @@ class ThreadReads(contextlib.ExitStack):
 
     def why_ahead(self, restored: Collection[object]) -> str:
         """After a step, say which position is ahead, or return "". Readers restore the `restored`."""
+        self._waits = 0
         is_watching = self._methods and self._objects
         if is_watching and self._held is None and has_other_threads():
             time.sleep(PAUSE_S)
@@ -98,10 +108,12 @@ class ThreadReads(contextlib.ExitStack):
         call.may_run.set()
         is_read = is_checked and call.has_returned.wait(READ_S) and call.has_given_batch
         self._held = None
-        return _IS_AHEAD.format(call.name) if is_read and saved_integers(owner) != before else ""
+        is_ahead = is_read and _has_advanced(before, saved_integers(owner))
+        return _IS_AHEAD.format(call.name) if is_ahead else ""
 
     def _hold(self, _: object) -> None:
-        if threading.get_ident() == self._training_thread or self._held is not None:
+        is_training = threading.get_ident() == self._training_thread
+        if is_training or self._held is not None or self._waits >= WAITS_MAX:
             return
         # An object whose own thread reads ahead is trusted to allow for that in its state.
         if len(calls := self._calls()) != 1:
@@ -120,6 +132,7 @@ class ThreadReads(contextlib.ExitStack):
             if package == "torch" or cpu_s - former_cpu_s > POLL_S / 10:
                 busy_at = now
             if package in _WAITING or now > busy_at + IDLE_S:
+                self._waits += 1
                 self._held = None
                 break
         call.may_run.set()
@@ -138,3 +151,9 @@ class ThreadReads(contextlib.ExitStack):
         frames = (it for it, _ in stack if it.f_code in self._methods)
         by_owner = ((id(next(iter(it.f_locals.values()), None)), it) for it in frames)
         return [_Call(self._names[owner], it) for owner, it in by_owner if owner in self._names]
+
+
+def _has_advanced(before: Integers, after: Integers) -> bool:
+    """Return whether an integer has grown. A call that also resets one has emptied a meter."""
+    pairs = [(before.get(path, 0), it) for path, it in after.items()]
+    return any(new > old for old, new in pairs) and not any(old and not new for old, new in pairs)
