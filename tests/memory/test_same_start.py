@@ -169,6 +169,14 @@ def test_the_values_of_a_setup_are_those_that_no_checkpoint_restores():
     assert differing == {"target.weight", "model.mask", "data.order", "files"}
 
 
+def test_a_module_may_have_an_attribute_named_buffers_as_megatrons_wrapper_does():
+    model = torch.nn.BatchNorm1d(8)
+    model.buffers = []
+
+    values = find_values(Objects({"model": model})).values()
+    assert not any(it is model.running_mean for it in values)
+
+
 def test_a_setup_that_names_a_folder_at_random_survives_a_restart(job):
     source = """
         import random

@@ -64,7 +64,7 @@ class UnsavedAttributes:
         saved.update(id(it) for values in objects.dicts().values() for it in values.values())
         for it in objects.by_name.values():
             if isinstance(it, torch.nn.Module) and self._watched:
-                saved.update(map(id, itertools.chain(it.parameters(), it.buffers())))
+                saved.update(map(id, itertools.chain(it.parameters(), torch.nn.Module.buffers(it))))
         # An attribute may refer to another owner, which gets its own warning.
         known = saved | {id(it.owner) for it in self._watched}
         warnings = []

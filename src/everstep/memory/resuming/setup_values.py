@@ -38,7 +38,8 @@ def find_values(objects: Objects) -> dict[str, Any]:
     restored: list[object] = []
     for it in objects.by_name.values():
         if isinstance(it, torch.nn.Module):
-            restored += (*it.parameters(), *it.buffers())
+            # Megatron's DDP hides the method `buffers` behind a list.
+            restored += (*it.parameters(), *torch.nn.Module.buffers(it))
         elif not isinstance(it, DataLoader):
             restored += find_objects(kinds, [it]).values()
     restored_places = set(map(_place_of, restored))

@@ -273,7 +273,9 @@ def _views(layout: TensorsOfRegion, region: torch.Tensor) -> Tensors:
 
 def _weights_of(owner: object) -> Iterator[torch.Tensor]:
     if isinstance(owner, torch.nn.Module):
-        yield from filter(_has_bytes, itertools.chain(owner.parameters(), owner.buffers()))
+        yield from filter(
+            _has_bytes, itertools.chain(owner.parameters(), torch.nn.Module.buffers(owner))
+        )
     elif isinstance(owner, torch.optim.Optimizer):
         for group in owner.param_groups:
             yield from filter(_has_bytes, group["params"])
