@@ -415,7 +415,6 @@ class PendingResume:
         self._stage = stage = resumer.stage
         self._session = session
         self._loader = session.loader
-        script = session.script
         self._saved = stage.record
         self._bounds = bounds
         self._are_objects_restored = are_objects_restored
@@ -423,9 +422,8 @@ class PendingResume:
         self.position = stage.record.position
         self.was_restored = facts.was_restored
         self.plan: ResumePlan = plan_resume(facts)
-        self.wrong = WrongResume(
-            stage.agent, stage.options, stage.choice, script.checksum if script else 0
-        )
+        checksum = session.script.checksum if session.script else 0
+        self.wrong = WrongResume(stage.agent, stage.options, stage.choice, checksum)
 
     def expect_variables(self, script: ScriptState) -> None:
         """Call this before any load, once the session follows the script's variables."""
