@@ -272,11 +272,15 @@ class WrapperReader(LoaderReader):
                 if self.read() is END:
                     raise self._context.ranks.mismatch(_ENDS_EARLY)
                 references[1:] = [sys.getrefcount(self._supply.latest)]
-        if not is_repeating:
+        if is_repeating:
+            # A wrapper that keeps its batches now has the replayed one in their place.
+            if not self._is_transparent or references[-1:] > references[:1]:
+                raise self._context.ranks.mismatch(_NOT_REPLAYED)
+        elif self._is_transparent and is_prepared(self.unwrapped.loader):
+            # accelerate has loaded the next batch already, with other random numbers.
+            self._inner.seek(self._target)
+        else:
             return
-        # A wrapper that keeps its batches now has the replayed one in their place.
-        if not self._is_transparent or references[-1:] > references[:1]:
-            raise self._context.ranks.mismatch(_NOT_REPLAYED)
         if self._inner.has_peeked:
             # The generators are past that batch, and must not be set back.
             self._peek()
