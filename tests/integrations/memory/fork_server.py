@@ -9,6 +9,7 @@ The fork calls `MODULE.train()` with the worker's environment and output. They e
 import contextlib
 import importlib
 import json
+import multiprocessing
 import os
 import signal
 import socket
@@ -30,6 +31,8 @@ def work(address, plan):
 
 def serve(address, name):
     module = importlib.import_module(name)
+    # Otherwise each of a loader's workers would import the trainer, at each evaluation.
+    multiprocessing.set_forkserver_preload([name])
     attempt = importlib.import_module("tests.integrations.memory.attempt")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(f"\0{address}")
