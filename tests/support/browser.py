@@ -21,6 +21,8 @@ import aiohttp
 FLAGS = (
     "--headless",
     "--disable-gpu",
+    # A killed browser may leave a file in /dev/shm. With this, it is in the browser's own TMPDIR.
+    "--disable-dev-shm-usage",
     "--no-first-run",
     "--disable-background-networking",
     "--disable-component-update",
