@@ -1,5 +1,7 @@
 """Checks that each file of a job holds what it claims. All counts must agree with the weights."""
 
+import re
+
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
@@ -29,9 +31,10 @@ def flaws_of_results(folder, planned_steps, folds, reference):
     counts = _counts_in(export) | {"folds": model["folds"].item()}
     expected = dict.fromkeys(counts, steps) | {"origin": ORIGIN, "folds": folds}
     flaws = [] if counts == expected else [f"the export has {counts}"]
+    uses = model["uses"] + _postponed_for_good(folder)
     if "history" in export:
-        flaws += _flaws_of_epochs(folder, export, planned_steps // parts.STEPS_PER_EPOCH)
-    elif steps != planned_steps or model["uses"].max() - model["uses"].min() > 1:
+        flaws += _flaws_of_epochs(folder, export, uses, planned_steps // parts.STEPS_PER_EPOCH)
+    elif steps != planned_steps or uses.max() - uses.min() > 1:
         flaws.append(f"the export has {steps} steps, on the samples {model['uses'].tolist()}")
     if reference and not _is_close(model, torch.load(reference)["model"], tolerance=1e-5):
         flaws.append("the export has other weights than that of an undisturbed run")
@@ -46,9 +49,18 @@ def flaws_of_results(folder, planned_steps, folds, reference):
     return flaws
 
 
-def _flaws_of_epochs(folder, export, epochs):
+def _postponed_for_good(folder):
+    """Return 1 for each sample that the log reports as not trained on, and 0 for the others.
+
+    The last live group does not retry a batch that has crashed another (B4 of the protocol).
+    """
+    named = re.findall(r"not trained on: samples ([\d, ]+)", (folder / "log").read_text())
+    return torch.isin(parts.SAMPLES, torch.tensor([int(n) for it in named for n in it.split(",")]))
+
+
+def _flaws_of_epochs(folder, export, uses, epochs):
     flaws = []
-    history, uses = export["history"], export["model"]["uses"]
+    history = export["history"]
     # The last step may be filled up with samples of the next epoch.
     is_padding = uses.sum() - epochs * len(uses) < parts.GLOBAL_BATCH_SIZE
     if not (uses.min() == epochs and uses.max() <= epochs + 1 and is_padding):
