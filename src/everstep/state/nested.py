@@ -10,6 +10,9 @@ import torch
 from everstep.state.frozen_dict import FrozenDict
 from everstep.state.manifest import SCALARS
 
+# With one of these, a subclass of dict decides how it is copied.
+_COPY_PROTOCOL = {"__copy__", "__getstate__", "__new__", "__reduce__", "__reduce_ex__", "__slots__"}
+
 
 def items_of(value: object) -> dict[Any, Any]:
     """Return a container's items by their keys or indices. Any other value has none."""
@@ -31,13 +34,17 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
 
 
 def shallow_copy[T](value: T) -> T:
-    """Return `copy.copy(value)`, even while another thread changes a standard container."""
-    if type(value) is not collections.OrderedDict:
+    """Return `copy.copy(value)`, even while another thread changes a container."""
+    kind = type(value)
+    if kind is dict or not issubclass(kind, dict):
         return copy.copy(value)
-    # `copy.copy` would loop over this class in Python.
-    copied = collections.OrderedDict(cast(Any, value))
-    # torch attaches attributes to a module's state dict.
+    base: Any = collections.OrderedDict if issubclass(kind, collections.OrderedDict) else dict
+    if any(vars(it).keys() & _COPY_PROTOCOL for it in kind.__mro__ if it not in base.__mro__):
+        return copy.copy(value)
+    # `copy.copy` would loop over the items in Python.
+    copied = base.__new__(kind)
     vars(copied).update(vars(value))
+    base.update(copied, list(base.items(value)))
     return cast(T, copied)
 
 

@@ -22,7 +22,7 @@ from everstep.state.found.fingerprints import (
     is_sampled,
 )
 from everstep.state.found.guards import MadeObjects
-from everstep.state.found.kinds import Kind, is_scheduler
+from everstep.state.found.kinds import Kind, is_scheduler, values_of
 from everstep.state.found.new_optimizers import recipe_of
 from everstep.state.found.places import Place
 from everstep.state.found.record import Entry, Form, Path, Reuse
@@ -384,13 +384,7 @@ def _is_setting(chain: Chain) -> bool:
 
 
 def _has_only_tensors(value: Any) -> bool:
-    items = (
-        value.values()
-        if isinstance(value, dict)
-        else value
-        if isinstance(value, list | tuple)
-        else [value]
-    )
+    items = values_of(value) if isinstance(value, dict | list | tuple) else [value]
     return all(isinstance(it, torch.Tensor) for it in items)
 
 
