@@ -21,16 +21,18 @@ net, monitor = torch.nn.Linear(2, 2), Monitor()
 optimizer = torch.optim.SGD(net.parameters())
 net.cache = {}
 plain, ordered, nested = {}, collections.OrderedDict(), {"a": collections.defaultdict(list)}
-own, tensors, one = [Table(), OrderedTable()], {}, torch.ones(1)
+own, tensors = [Table(), OrderedTable()], collections.OrderedDict.fromkeys(range(300), torch.ones(1))
 
 def watch():
     for n in itertools.count():
-        for table in (plain, ordered, nested["a"], monitor.by_host, net.cache, vars(monitor), *own, tensors):
-            table[f"key{n}"] = one if table is tensors else [n, (n,)]
+        for table in (plain, ordered, nested["a"], monitor.by_host, net.cache, vars(monitor), *own):
+            table[f"key{n}"] = [n, (n,)]
             for old in range(n - 10, n - 3) if n % 7 == 0 else ():
                 table.pop(f"key{old}", None)
         monitor.seen ^= {(n, n), (n - 5, n - 5)}
         monitor.recent.append({"n": n})
+        tensors.move_to_end(0)
+        tensors.move_to_end(0, last=False)
         yield
 
 # A real thread would run only now and then. This runs between any two lines of a save.
@@ -44,6 +46,7 @@ def train(model):
     optimizer.zero_grad()
     model(torch.ones(2)).sum().backward()
     optimizer.step()
+    tensors[0] += 1
     return plain, ordered, nested, monitor.by_host, monitor.seen, monitor.recent, net.cache, own, tensors
 """
 IN_MEMORY = """
