@@ -4,6 +4,7 @@ The position is that of the iterators within it. So a generator that only draws 
 none, and neither has one that only wraps `memory.iter()`.
 """
 
+import ctypes
 import dataclasses
 import gc
 import itertools
@@ -79,9 +80,24 @@ def position_of(value: object, without: Container[int], restored: Container[int]
                 (position.others if is_drawing else position.ordered).append(remaining)
         elif type(iterator) is itertools.count:
             position.others.append(hash(repr(iterator)))
-        elif type(iterator) is types.GeneratorType and not is_drawing:
-            position.integers += (it for it in parts if type(it) is int)
+        elif type(iterator) is types.GeneratorType:
+            (position.others if is_drawing else position.ordered).extend(_left_in(iterator, parts))
+            position.integers += (it for it in parts if type(it) is int and not is_drawing)
     return position
+
+
+def _left_in(generator: object, parts: list[Any]) -> Iterator[int]:
+    """Yield how many items remain of each sequence that the generator reads without an iterator.
+
+    Since Python 3.15, a loop over a list or the like only keeps that and an index on the frame's
+    stack. No API returns the index, so it is read from the generator's memory.
+    """
+    lengths = {id(it): len(it) for it in parts if type(it) in (list, tuple, str, bytes)}
+    words = memoryview(ctypes.string_at(id(generator), generator.__sizeof__())).cast("N")
+    for reference, index in itertools.pairwise(words):
+        # The lowest two bits of a word are flags, and an integer has both set.
+        if index & 3 == 3 and (left := lengths.get(reference & ~3, 0) - (index >> 2)) > 0:
+            yield left
 
 
 def _nested(value: object, without: Container[int]) -> Iterator[tuple[Any, list[object], Any]]:
