@@ -1,4 +1,9 @@
-"""An LSTM with dropout between its layers. cuDNN keeps that dropout's state outside torch's generator."""
+"""An LSTM with dropout between its layers. cuDNN keeps that dropout's state outside torch's generator.
+
+With RESEED=1 each step derives that state from the generator, as the manual advises.
+"""
+
+import os
 
 import kit
 import torch
@@ -11,6 +16,8 @@ step = 0
 memory = kit.checkpointer({"model": model, "optimizer": optimizer})
 for _ in memory.epochs(2):
     for _, x in memory.enumerate(loader):
+        if os.environ.get("RESEED"):
+            torch.cuda.set_rng_state(torch.cuda.get_rng_state())
         x = x.to(kit.DEVICE)
         optimizer.zero_grad()
         (model(x)[0] - x).square().mean().backward()

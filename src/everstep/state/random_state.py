@@ -102,7 +102,8 @@ def get_state(generator: Any) -> bytes:
 
 
 def set_state(generator: Any, state: bytes) -> None:
-    if isinstance(generator, torch.Generator):
-        set_generator_state(generator, torch.frombuffer(bytearray(state), dtype=torch.uint8))
-    else:
+    if not isinstance(generator, torch.Generator):
         set_generator_state(generator, json.loads(state))
+    # Setting any state of a GPU makes cuDNN reseed the dropout of its RNNs.
+    elif get_state(generator) != state:
+        set_generator_state(generator, torch.frombuffer(bytearray(state), dtype=torch.uint8))
