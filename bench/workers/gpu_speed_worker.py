@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import sys
 import time
@@ -58,6 +59,9 @@ class AsyncSaves:
     def wait_for_write(self):
         if self._pending:
             self._pending.upload_completion.result()
+        # A small disk has no room for all checkpoints.
+        for step in sorted(int(it.parent.name) for it in Path().glob("*/.metadata"))[:-1]:
+            shutil.rmtree(str(step))
 
     def save(self, step):
         self._pending = dcp.async_save(

@@ -10,7 +10,6 @@ import argparse
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
@@ -32,11 +31,6 @@ class Outcome(NamedTuple):
     peak_mib: int
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
-
-
 def run(recipe, device, log, *, is_plain):
     launcher = ["everstep.cli", "run", "--max-restarts=4", *recipe.options.split()]
     variables = dict(it.split("=") for it in recipe.variables.split())
@@ -50,7 +44,7 @@ def run(recipe, device, log, *, is_plain):
         # A job that was stopped continues from its directory.
         while code == STOPPED:
             command = [sys.executable, "-m", *launcher, f"--nproc-per-node={recipe.ranks}"]
-            command += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+            command += ["--standalone", "--local-addr=127.0.0.1"]
             command.append(Path(__file__).resolve().with_name(f"{recipe.script}.py"))
             code = subprocess.call(
                 command, cwd=folder, env=os.environ | variables, stdout=output, stderr=output

@@ -23,7 +23,7 @@ RECIPES = {
         "a kernel that does not end",
         "basic",
         "FAULT=hang:37",
-        options="--restart-on-hang",
+        options="--restart-on-hang --hang-timeout=30",
         runs_on="real",
     ),
     "compiled": Recipe("torch.compile", "compiled", runs_on="real"),
@@ -71,5 +71,5 @@ RECIPES = {
         "FSDP2 with offloading", "sharded", f"{KILL} OFFLOAD=1", ranks=2, runs_on="emulated"
     ),
     "zero": Recipe("ZeroRedundancyOptimizer", "sharded", f"{KILL} ZERO=1", ranks=2),
-    "lstm": Recipe("an LSTM with dropout", "recurrent", runs_on="real"),
+    "lstm": Recipe("an LSTM with dropout", "recurrent", f"{KILL} RESEED=1", runs_on="real"),
 }
