@@ -45,3 +45,25 @@ def test_the_output_of_an_aborted_collective_is_never_saved(spawn, tmp_path):
     assert "resuming from the in-memory checkpoint of step 3" in run.log
     assert "does not report a failed NCCL collective" not in run.log
     assert run.said("weight") == ["6.0"]
+
+
+def test_a_batch_on_which_a_kernel_fails_is_skipped_wherever_the_host_notices(spawn, tmp_path):
+    source = """
+        t = Tiny(width=64, max_skips=1)
+        t.model.cuda()
+        labels = torch.tensor([[0], [0], [0], [7], [0], [0]], device="cuda")
+        for _, index in t.memory.enumerate(torch.utils.data.DataLoader(range(6), batch_size=None)):
+            wait_for_save(t.memory)
+            t.model.weight.grad = torch.full_like(t.model.weight, -1.0)
+            torch.cuda._sleep(250_000_000)
+            loss = torch.nn.functional.nll_loss(t.model.weight[:, :2].detach(), labels[index])
+            if index == 3 and once("notices early"):
+                loss.item()
+            t.optimizer.step()
+            loss.item()
+        t.finish()
+    """
+    run = TinyJob(spawn, tmp_path, source, options="--no-standby --max-restarts 1").wait()
+
+    assert "skipped at step 4" in run.log
+    assert run.said("weight") == ["5.0"]

@@ -147,6 +147,8 @@ _HARDWARE_FAULT = re.compile(
     r"|CUDA error: (unknown error|hardware stack error|system not yet initialized)"
     r"|over nvlink or a hardware error|GPU has fallen off the bus|GPU is lost"
 )
+# A kernel fails asynchronously, so whichever call comes next reports it, with one of these.
+_FAILED_KERNEL = re.compile(r"CUDA error: |cuDNN error: |Triton Error \[CUDA\]")
 
 # A service or a file system does not answer. The patterns are for a class's name and a message.
 _OUTAGE_CLASS = re.compile(r"Connect|Timeout|HTTP|URLError|SSL|gaierror|Unavailable|StorageFailed")
@@ -190,6 +192,11 @@ def is_from_loaders_worker(message: str) -> bool:
 
 def is_hardware_fault(traceback: str) -> bool:
     return _HARDWARE_FAULT.search(traceback) is not None
+
+
+def has_kernel_failed(traceback: str) -> bool:
+    """Return whether the exception is from a GPU. Its class and its line then say nothing."""
+    return _FAILED_KERNEL.search(traceback) is not None
 
 
 def is_outage(traceback: str) -> bool:

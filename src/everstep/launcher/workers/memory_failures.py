@@ -6,14 +6,14 @@ checkpoint itself may be the cause, and whether to resume from it.
 
 import signal
 
-from everstep.core.error_kinds import ErrorKind, has_child_died, is_outage
+from everstep.core.error_kinds import ErrorKind, has_child_died, has_kernel_failed, is_outage
 from everstep.core.memory.history import (
     FailureKind,
     ScriptLocation,
     WorkerFailure,
     kind_of_exception,
 )
-from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure
+from everstep.launcher.workers.report import CODES_OF_SIGNALS, Failure, Raised
 
 
 def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) -> WorkerFailure:
@@ -29,7 +29,7 @@ def classify(failure: Failure, place: ScriptLocation, *, writes_errors: bool) ->
         # From WRONG_VALUE on, the kinds suggest a bug or a full GPU, rather than an outage.
         is_permanent=failure.raised is not None and failure.raised.kind >= ErrorKind.WRONG_VALUE,
         cause=f"rank {failure.rank}: {failure.cause}",
-        error="" if failure.raised is None else failure.raised.type_and_line,
+        error=_error_of(failure.raised),
         is_outage=failure.raised is not None and is_outage(failure.raised.stack),
         may_be_innocent=failure.is_caused_by_peer or _is_unexplained_kill(failure),
         has_child_died=failure.raised is not None and has_child_died(failure.raised.stack),
@@ -44,6 +44,12 @@ def may_lack_host_memory(failure: Failure) -> bool:
     if failure.raised is not None:
         return has_child_died(failure.raised.stack)
     return _signal_of(failure) == signal.SIGKILL
+
+
+def _error_of(raised: Raised | None) -> str:
+    if raised is None:
+        return ""
+    return "a CUDA error" if has_kernel_failed(raised.stack) else raised.type_and_line
 
 
 def _is_unexplained_kill(failure: Failure) -> bool:

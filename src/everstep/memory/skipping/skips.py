@@ -16,6 +16,7 @@ loader has a `Feed` (feed.py), which counts those positions and drops the batche
 from collections.abc import Iterator, Mapping
 
 import msgspec
+import torch
 from msgspec.structs import replace
 
 from everstep.core.memory import messages
@@ -278,6 +279,11 @@ class Skips:
         """Blame no data until the next call of `enter`."""
         self.is_in_step = False
         self.show_no_data()
+
+    def wait_for_kernels(self) -> None:
+        """Raise the error of a kernel now, while the step's data can still be blamed for it."""
+        if self.max_skips and self.is_in_step and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch.cuda.current_stream().synchronize()
 
     def note_optimizer_step(self) -> None:
         """Raises ConfigError if `max_skips` can see no loader."""
