@@ -1,5 +1,7 @@
 """A resume puts back the files that the script's setup overwrites and its loop writes."""
 
+import pytest
+
 from tests.support.kit.agents import script, start_agent
 
 
@@ -70,20 +72,32 @@ def test_a_large_copy_stays_in_the_directory_while_a_checkpoint_needs_it(job, ev
     assert job(source, "5").wait().said("begins") == ["4 2 4"]
 
 
-def test_only_a_script_that_imports_everstep_gets_an_audit_hook(spawn, tmp_path):
+# In a new interpreter, Everstep imports some of its own modules only with torch.
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import everstep",
+        # The worker has imported the first of these modules, and not the second.
+        pytest.param("from everstep.errors import *", marks=pytest.mark.soak(release=True)),
+        pytest.param("from everstep.integrations import *", marks=pytest.mark.soak(release=True)),
+    ],
+)
+def test_only_a_script_that_imports_everstep_gets_an_audit_hook(spawn, tmp_path, line):
     source = (
         "import sys, torch\n"
         "sys.addaudithook(lambda event, _: event == 'sys.addaudithook' and print('hook'))\n"
         "import torch.optim\n"
         "torch.optim.SGD([torch.zeros(1)]).step()\n"
         "print('import')\n"
-        "import everstep\n"
+        f"{line}\n"
+        "print('again')\n"
         "import everstep\n"
     )
     agent = start_agent(spawn, tmp_path, script(tmp_path, source), as_typed=True)
 
     assert agent.wait() == 0
-    assert agent.stdout_path.read_text().split() == ["import", "hook"]
+    assert agent.stdout_path.read_text().split() == ["import", "hook", "again"]
 
 
 def test_a_resume_writes_through_no_link_and_into_no_backup(job, tmp_path):
