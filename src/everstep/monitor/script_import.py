@@ -33,7 +33,7 @@ def at_script_import(function: Callable[[], None]) -> None:
             return False
 
     class Finder:
-        def find_spec(self, name: str, *_: object) -> None:
+        def find_spec(self, name: str, *_: object, **__: object) -> None:
             if _package_of(name) == _PACKAGE:
                 note_import()
 
