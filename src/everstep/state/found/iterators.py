@@ -93,7 +93,7 @@ def _left_in(generator: object, parts: list[Any]) -> Iterator[int]:
     stack. No API returns the index, so it is read from the generator's memory.
     """
     lengths = {id(it): len(it) for it in parts if type(it) in (list, tuple, str, bytes)}
-    words = memoryview(ctypes.string_at(id(generator), generator.__sizeof__())).cast("N")
+    words = memoryview(ctypes.string_at(id(generator), generator.__sizeof__())).cast("P")
     for reference, index in itertools.pairwise(words):
         # The lowest two bits of a word are flags, and an integer has both set.
         if index & 3 == 3 and (left := lengths.get(reference & ~3, 0) - (index >> 2)) > 0:
