@@ -105,6 +105,7 @@ def train(setup: Setup, group: int, lighthouse: str, begin: Connection) -> None:
         replica_group_id=group,
         replica_groups=setup.groups,
         connect_timeout_s=PATIENCE_S,
+        ignore=["counts"],
     ) as manager:
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD([net.weight, net.bias], 0.01))
