@@ -49,26 +49,25 @@ def measure(url, mib, rounds):
     buffers = filled_buffers(mib)
     rows = []
     # The plain transfer also has its files in memory.
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        files = [Path(folder, str(number)) for number in range(len(buffers))]
-        for file, buffer in zip(files, buffers.values(), strict=True):
-            file.write_bytes(buffer.data)
+    files = [Path(f"/proc/self/fd/{os.memfd_create('plain')}") for _ in buffers]
+    for file, buffer in zip(files, buffers.values(), strict=True):
+        file.write_bytes(buffer.data)
 
-        def plain(run):
-            put_s = sum(timed(client.put_file, str(it), f"{run}/{it.name}") for it in files)
-            get_s = sum(timed(client.get_file, f"{run}/{it.name}", str(it)) for it in files)
-            return {"put_s": put_s, "get_s": get_s}
+    def plain(run):
+        put_s = sum(timed(client.put_file, str(it), f"{run}/{it.name}") for it in files)
+        get_s = sum(timed(client.get_file, f"{run}/{it.name}", str(it)) for it in files)
+        return {"put_s": put_s, "get_s": get_s}
 
-        def ours(run):
-            write_s, extra_mib = everstep(run, buffers)
-            return {"write_s": write_s, "read_s": timed(read, run), "extra_mib": extra_mib}
+    def ours(run):
+        write_s, extra_mib = everstep(run, buffers)
+        return {"write_s": write_s, "read_s": timed(read, run), "extra_mib": extra_mib}
 
-        for number in range(rounds):
-            rows.append({})
-            for function in (plain, ours) if number % 2 else (ours, plain):
-                run = f"{url}/{secrets.token_hex(4)}"
-                rows[-1] |= function(run)
-                client.rm(run, recursive=True)
+    for number in range(rounds):
+        rows.append({})
+        for function in (plain, ours) if number % 2 else (ours, plain):
+            run = f"{url}/{secrets.token_hex(4)}"
+            rows[-1] |= function(run)
+            client.rm(run, recursive=True)
     return {
         "write_ratio": statistics.median(it["write_s"] / it["put_s"] for it in rows),
         "read_ratio": statistics.median(it["read_s"] / it["get_s"] for it in rows),
