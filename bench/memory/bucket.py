@@ -49,7 +49,8 @@ def measure(url, mib, rounds):
     buffers = filled_buffers(mib)
     rows = []
     # The plain transfer also has its files in memory.
-    files = [Path(f"/proc/self/fd/{os.memfd_create('plain')}") for _ in buffers]
+    copies = [tempfile.TemporaryFile(dir="/dev/shm") for _ in buffers]  # noqa: SIM115
+    files = [Path(f"/proc/self/fd/{it.fileno()}") for it in copies]
     for file, buffer in zip(files, buffers.values(), strict=True):
         file.write_bytes(buffer.data)
 
